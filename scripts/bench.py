@@ -1,6 +1,6 @@
 """The body of bench.sh, which see: starts the brokers, runs loadgen against them in turn, keeps what it reports."""
 
-import csv, json, os, platform, shutil, signal, socket, statistics, subprocess, sys, time
+import contextlib, csv, json, os, platform, shutil, signal, socket, statistics, subprocess, sys, time
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parent / "faults"))
@@ -41,9 +41,12 @@ def free_port():
 
 
 def answers(port):
-    with socket.socket() as s:
-        s.settimeout(1)
-        return s.connect_ex(("127.0.0.1", port)) == 0
+    """A connection alone says nothing: the kernel may still accept for a process that was killed."""
+    try:
+        with contextlib.closing(wire.Client(port)) as client:
+            return client.ask("ApiVersions", 0, {})["ErrorCode"] == wire.NONE
+    except (OSError, EOFError):
+        return False
 
 
 def prioritise(pid):

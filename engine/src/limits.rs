@@ -86,9 +86,9 @@ pub(crate) const POOL_SHARE: u64 = 16;
 /// How often a core gives back what its pool has not used.
 pub(crate) const POOL_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Segments that one drain of a log begins before it no longer heeds `segment.ms`. Each takes files and flushes, for which all
-/// producers of the core may wait, and timestamps can ask for one with each batch. The next drain heeds it again.
-pub(crate) const ROLLS_BY_TIME: usize = 16;
+/// Segments that one drain of a log begins before it no longer heeds `segment.ms` and `segment.index.bytes`. Each takes files and
+/// flushes, for which all producers of the core may wait, and both can ask for one with each batch. The next drain heeds them again.
+pub(crate) const EARLY_ROLLS: usize = 16;
 
 /// The longest write to a segment.
 pub(crate) const SEGMENT_WRITE_BYTES: usize = 1 << 20;

@@ -96,12 +96,48 @@ pub enum Bug {
     LostCutIgnored,
     /// A start leaves segments as the checkpoint has them, whatever was cut since (`no-cut-at-recovery`).
     NoCutAtRecovery,
+    /// The files of a segment are cut before the cut is in the journal (`segments-cut-early`).
+    SegmentsCutEarly,
+    /// A cut is acted on before it is durable (`recycled-by-undurable-cut`).
+    CutCountsBeforeDurable,
+    /// A checkpoint names a cut that its segments are not of (`checkpoint-before-cut`, `checkpoint-mixed`).
+    CheckpointBeforeCut,
+    /// The journal file with a cut is used again although no checkpoint names the cut (`cut-recycled-early`).
+    CutRecycledEarly,
+    /// A log needs only the journal file with its end (`recycled-by-end`).
+    RecycledByEnd,
+    /// Entries of an earlier ownership are replayed (`ownership-ignored`).
+    OwnershipIgnored,
+    /// A log changes its journal without what is in no segment (`move-undrained`).
+    TakenOverWithoutCopy,
+    /// What a cut takes too much of a run stands in a group of its own (`rest-apart`).
+    RestApart,
     /// A log may be cut while it is compacted (`holes-after-the-pass` of the model `compaction`).
     HolesAfterThePass,
     /// Compaction leaves out what it cannot read (`clean-over-damage`).
     CleanOverDamage,
     /// Tombstones may go before all that they delete has gone (`settled-early`).
     SettledEarly,
+    /// Compaction works on what is not decided yet (`clean-above-hw`).
+    CleanAboveStable,
+    /// Compaction closes the gaps (`offsets-changed`).
+    OffsetsChanged,
+    /// A checkpoint does not say which tombstones have gone (`gone-not-durable`).
+    GoneNotDurable,
+    /// Nobody notes that an abort marker has gone (`abort-not-counted`).
+    AbortNotCounted,
+    /// A commit marker that goes counts as a tombstone (`markers-in-d`).
+    CommitCounted,
+    /// A log may be cut right behind what is compacted (`holes-at-the-bound`).
+    HolesAtTheBound,
+    /// No file of the journal says that another follows it.
+    NextFileUnannounced,
+    /// A transaction whose marker the journal has lost ends as the next one of its producer does.
+    LostMarkerForgotten,
+    /// A journal whose newest file was shortened ends there.
+    ShortFileIsTornEnd,
+    /// A log takes the directory of its name for its own, whatever that says.
+    DirectoryTakenByName,
     /// A lack of file descriptors ends the log.
     EmfileIsDiskFailure,
     /// A segment that cannot be opened ends the log of its whole core.
@@ -158,7 +194,7 @@ pub enum Bug {
 
 impl Bug {
     /// Those that only logs which grow old, are cut or move show: `engine/tests/node` plants them.
-    pub const OF_LOGS: [Bug; 23] = [
+    pub const OF_LOGS: [Bug; 41] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
         Bug::CompactedBeforeFlush,
@@ -179,9 +215,27 @@ impl Bug {
         Bug::AppendKeepsCut,
         Bug::LostCutIgnored,
         Bug::NoCutAtRecovery,
+        Bug::SegmentsCutEarly,
+        Bug::CutCountsBeforeDurable,
+        Bug::CheckpointBeforeCut,
+        Bug::CutRecycledEarly,
+        Bug::RecycledByEnd,
+        Bug::OwnershipIgnored,
+        Bug::TakenOverWithoutCopy,
+        Bug::RestApart,
         Bug::HolesAfterThePass,
         Bug::CleanOverDamage,
         Bug::SettledEarly,
+        Bug::CleanAboveStable,
+        Bug::OffsetsChanged,
+        Bug::GoneNotDurable,
+        Bug::AbortNotCounted,
+        Bug::CommitCounted,
+        Bug::HolesAtTheBound,
+        Bug::NextFileUnannounced,
+        Bug::LostMarkerForgotten,
+        Bug::ShortFileIsTornEnd,
+        Bug::DirectoryTakenByName,
     ];
 
     /// All others.

@@ -13,7 +13,8 @@ const LAYERS: &[&[&str]] = &[
     &["metadata", "log", "fetching", "sharing", "coordinator"],
     &["controller"],
     &["quorum", "shard"],
-    &["node", "inspect"],
+    &["node"],
+    &["inspect"],
 ];
 
 fn root() -> PathBuf {

@@ -412,6 +412,15 @@ impl Machine {
         }
     }
 
+    /// Records of the log that is replayed are lost here.
+    pub(crate) fn replay_loss(&mut self) {
+        match self {
+            Machine::Transaction(transactions) => transactions.replay_loss(),
+            // Older offsets and states make clients read again.
+            Machine::Group(_) | Machine::Share(_) => {}
+        }
+    }
+
     /// Markers that a step gave out are durable, all of them.
     pub(crate) fn markers_written(&mut self, context: &mut Context<'_>, markers: &Markers) -> Step {
         match self {

@@ -243,7 +243,8 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
             Line::new()
                 .with("fileSequence", header.lineage.file_sequence)
                 .with("afterGroup", header.last_sequence)
-                .with("syncedUpTo", header.synced_up_to),
+                .with("syncedUpTo", header.synced_up_to)
+                .with("isFollowed", header.span.is_followed),
         ),
         None => show(Line::new().with("error", "its header is damaged, or it was never used")),
     }

@@ -149,7 +149,10 @@ async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, us
     let mut found = Vec::new();
     for data_dir in data_dirs {
         let root = data_dir.join("@journal");
-        let numbers = recovery::journals(io, &root).await?;
+        let numbers = match recovery::journals(io, &root).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            numbers => numbers?,
+        };
         found.extend(numbers.into_iter().map(|number| (root.clone(), number)));
     }
     Ok(found)
@@ -195,6 +198,8 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::R
                 .with("segments", record.segments.len())
                 .with("size", bytes)
                 .with("cleanOffset", record.bounds.clean)
+                .with("holesBelow", record.bounds.holes)
+                .with("tombstonesGoneBelow", record.bounds.gone)
                 .with("cuts", record.cut)
                 .with("isSuspended", record.suspended)
                 .with("damagedOffsets", Value::List(damaged)),

@@ -9,13 +9,15 @@ use crate::io::{Io, OpenMode};
 use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::checkpoint;
-use crate::log::directory::{Contents, other_name};
+use crate::log::directory::{Contents, Label, other_name};
 use crate::log::log_record::LogRecord;
 use crate::log::producer_snapshot;
 use crate::log::reader::check_runs;
 use crate::log::recovery;
 use crate::log::segment::{self, SavedProducers, Segment};
 use crate::log::transaction_index;
+use crate::metadata::MetadataImage;
+use crate::node::losses;
 
 /// Told how many bytes have been read, of how many.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
@@ -41,18 +43,8 @@ pub async fn verify(
     for path in harmed {
         tell(of_file(&path, "it is damaged; the next start writes it anew from its mirror"));
     }
-    let journals = if is_in_use { Vec::new() } else { journals(io, data_dirs).await? };
-    for (root, number) in journals {
-        for path in checkpoint::damaged_copies(io, &root.join(number.to_string())).await? {
-            tell(of_file(&path, "it is damaged; the next start writes it anew from the other copy"));
-        }
-        let corrupt = recovery::read_journal(io, &root, number, None).await?.corrupt_groups();
-        if corrupt > 0 {
-            tell(
-                of_file(&root.join(number.to_string()), "groups that had been synced are corrupt")
-                    .with("groups", corrupt),
-            );
-        }
+    if !is_in_use {
+        verify_start(io, data_dirs, &image, &mut tell).await?;
     }
     let records = records(io, data_dirs).await?;
     let all = records.values().flat_map(|record| &record.segments).map(|segment| segment.size).sum();
@@ -63,17 +55,25 @@ pub async fn verify(
         }
         let name = name_of(&image, *id);
         let dir = directory_of(io, data_dirs, *id, &name).await;
-        if !record.segments.is_empty() && Contents::of(io, &dir).await.is_ok_and(|found| found.is_of_another(*id)) {
-            tell(of_file(&dir, "its partition.metadata names another topic; put the right directory in its place"));
+        let label = Label::of(io, &dir).await.unwrap_or_default();
+        if !record.segments.is_empty() && label.is_of_another(*id) {
+            tell(of_file(&dir, "its partition.metadata names another partition; put the right directory in its place"));
+            continue;
         }
-        for (from, to) in &record.damaged {
+        if !record.segments.is_empty() && !label.is_of(*id) && !is_in_use {
+            tell(of_file(&dir, "its partition.metadata is damaged or missing; no record depends on it"));
+        }
+        for (from, to) in record.damaged.iter().filter(|(_, to)| *to > record.log_start_offset) {
             tell(of_offsets(&name, *from, *to, "the journal had lost them"));
         }
         for index in 0..record.segments.len() {
             let mut of_segment = Vec::new();
             verify_segment(io, &dir, &name, record, index, &mut of_segment).await?;
-            // Of a broker that runs the segment may be gone by now.
-            if !of_segment.is_empty() && is_still_there(io, data_dirs, *id, &record.segments[index]).await {
+            // Of a broker that runs the segment may be gone by now, or on another disk.
+            if !of_segment.is_empty()
+                && is_still_there(io, data_dirs, *id, &record.segments[index]).await
+                && directory_of(io, data_dirs, *id, &name).await == dir
+            {
                 of_segment.into_iter().for_each(&mut tell);
             }
             read += record.segments[index].size;
@@ -81,6 +81,27 @@ pub async fn verify(
         }
     }
     Ok(found)
+}
+
+/// Reads what a start reads, and tells what that would meet.
+async fn verify_start(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, tell: Show<'_>) -> io::Result<()> {
+    let mut readings = Vec::new();
+    for (root, number) in journals(io, data_dirs).await? {
+        let dir = root.join(number.to_string());
+        for path in checkpoint::damaged_copies(io, &dir).await? {
+            tell(of_file(&path, "it is damaged; the next start writes it anew from the other copy"));
+        }
+        let reading = recovery::read_journal(io, &root, number, None).await?;
+        let corrupt = reading.corrupt_groups();
+        if corrupt > 0 {
+            tell(of_file(&dir, "groups that had been synced are corrupt or lost").with("groups", corrupt));
+        }
+        readings.push(reading);
+    }
+    for sentence in losses::foresee(io, data_dirs, &recovery::combine(readings), image).await? {
+        tell(Line::new().with("finding", sentence));
+    }
+    Ok(())
 }
 
 fn of_file(path: &Path, what: &str) -> Line {
@@ -96,8 +117,8 @@ async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &st
     let mut newest = None;
     for (is_other, name) in [(true, other_name(id)), (false, name.to_owned())] {
         for dir in data_dirs.iter().map(|data_dir| data_dir.join(&name)) {
-            let Ok(contents) = Contents::of(io, &dir).await else { continue };
-            let key = (!contents.is_of_another(id), is_other, contents.moves);
+            let Ok(Contents { label, .. }) = Contents::of(io, &dir).await else { continue };
+            let key = (!label.is_of_another(id), is_other, label.moves);
             if newest.as_ref().is_none_or(|(known, _)| *known < key) {
                 newest = Some((key, dir));
             }
@@ -108,7 +129,8 @@ async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &st
 
 async fn is_still_there(io: &Io, data_dirs: &[PathBuf], id: PartitionId, segment: &Segment) -> bool {
     let newest = records(io, data_dirs).await.unwrap_or_default();
-    newest.get(&id).is_some_and(|record| record.segments.iter().any(|known| known.name() == segment.name()))
+    let record = newest.get(&id).filter(|record| segment.end_offset > record.log_start_offset);
+    record.is_some_and(|record| record.segments.iter().any(|known| known.name() == segment.name()))
 }
 
 async fn verify_segment(
@@ -144,7 +166,7 @@ async fn verify_segment(
             if run.base_offset > next {
                 found.push(of_offsets(name, next, run.base_offset, "nothing is left of them"));
             }
-            if !is_whole {
+            if !is_whole && run.end_offset > record.log_start_offset {
                 found.push(of_offsets(name, run.base_offset, run.end_offset, "they are not what was written"));
             }
             next = run.end_offset;

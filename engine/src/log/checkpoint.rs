@@ -52,6 +52,16 @@ pub(crate) struct ReplayStart {
     pub clock_s: u32,
 }
 
+/// Stands for the id of a journal that has not been begun.
+const NO_JOURNAL: [u8; 16] = [0; 16];
+
+impl ReplayStart {
+    /// Whether it is that of [`Checkpoint::write_first`], which knows no log.
+    pub(crate) fn is_first(&self) -> bool {
+        self.journal == NO_JOURNAL
+    }
+}
+
 /// What a checkpoint says.
 #[derive(Debug, Clone)]
 pub(crate) struct Contents {
@@ -108,7 +118,7 @@ impl Checkpoint {
     /// Says that there is nothing, before the journal's first file is begun: of a start that is cut off then nothing counts, and
     /// the next one writes over what it left.
     pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
-        let start = ReplayStart { journal: [0; 16], file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
+        let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
         self.write_snapshot(start, std::iter::empty()).await?;
         self.begin_anew();
         Ok(())

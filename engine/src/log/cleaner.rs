@@ -19,6 +19,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 
+use super::directory;
 use super::drain::SharedLog;
 use super::partition_log::Log;
 use super::reader::{self, OpenSegments};
@@ -29,7 +30,7 @@ use super::transaction_index::AbortedTransaction;
 use crate::accounts::{Accounts, Class};
 use crate::io::{BYTES_PER_COST, Io, Pace};
 use crate::limits::{SEGMENT_WRITE_BYTES, full_below};
-use crate::record::batch::{BatchView, batches};
+use crate::record::batch::{BatchView, batches, set_base_offset};
 use crate::record::control::parse_marker;
 use crate::record::retain::without_records;
 use crate::record::{CompressionError, Record, Retained, Unpacked, Unreadable};
@@ -101,6 +102,11 @@ impl Log {
         self.config.compaction.is_some()
     }
 
+    /// Whether a pass is to remove nothing more: the topic is gone, or is to keep all its records from now on.
+    pub(crate) fn calls_pass_off(&self) -> bool {
+        self.is_deleted() || !self.is_compacted()
+    }
+
     /// Whether damage keeps compaction from some of it (rule K8 of the model `compaction`), or a batch that is too large.
     pub(crate) fn is_kept_from_compaction(&self) -> bool {
         let damage = self.damage_above(self.log_start_offset() - 1);
@@ -109,25 +115,20 @@ impl Log {
         self.is_compacted() && !self.is_deleted() && (keeps_tombstones || self.segments.iter().any(is_behind))
     }
 
-    /// Whether it is to be compacted, and what is in no segment yet came longer ago than a segment may last.
-    pub(crate) fn is_late_for_compaction(&self, now_s: u32) -> bool {
-        let is_old = |received_s: u32| i64::from(now_s.saturating_sub(received_s)) * 1000 > self.config.segment_ms;
-        let oldest = self.tail.from(self.drained_end_offset).next().filter(|_| self.is_compacted());
-        oldest.is_some_and(|chunk| is_old(chunk.received_s)) && !self.is_broken() && !self.is_deleted()
-    }
-
     /// A pass begins over all below `end` (rule K2). The log is not cut there any more: a key that the pass has noted would go with
     /// the cut, and its earlier values with the pass.
     fn expect_holes(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
-        self.bounds.holes = self.bounds.holes.max(self.durable_end_offset());
+        let holes = if planted!(HolesAtTheBound) { end } else { self.durable_end_offset() };
+        self.bounds.holes = self.bounds.holes.max(holes);
         self.bounds.decided = self.bounds.decided.max(end);
     }
 
     /// What compaction has to do at `now_ms`; `None` if nothing is worth it.
     pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
         let rules = self.config.compaction.filter(|_| !self.is_deleted() && !self.is_broken())?;
-        let stable = self.last_stable_offset().min(self.damage_above(self.log_start_offset() - 1));
+        let stable = if planted!(CleanAboveStable) { self.durable_end_offset() } else { self.last_stable_offset() };
+        let stable = stable.min(self.damage_above(self.log_start_offset() - 1));
         let is_ripe = |segment: &&Segment| {
             let is_young = rules.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= rules.min_lag_ms;
             segment.sealed && segment.end_offset <= stable && !is_young
@@ -163,8 +164,6 @@ pub(crate) struct Means<'a> {
     pub most_key_bytes: usize,
     /// The most that a batch may unpack to, in bytes, to be gone through.
     pub most_batch_bytes: usize,
-    /// How many shards may be compacting on the same disk.
-    pub shards: usize,
     /// What a pass has to heed.
     pub traffic: &'a dyn Fn() -> Traffic,
     /// By the wall clock.
@@ -182,6 +181,12 @@ pub(crate) struct Done {
 
 fn invalid(why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+}
+
+/// ENOSPC unless the disk of `dir` has so many bytes free.
+async fn check_room(io: &Io, dir: &Path, bytes: u64) -> io::Result<()> {
+    let has_room = io.disk_space(dir).await?.bytes_available >= bytes;
+    if has_room { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
 }
 
 /// The next segments that fit into one. Unless the pass `sees_all`, one that stays may lie in a gap between them.
@@ -329,6 +334,7 @@ impl<'a> Pass<'a> {
     pub(crate) async fn begin(means: &'a Means<'a>, log: &'a SharedLog, plan: Plan) -> io::Result<Pass<'a>> {
         let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
         let (start, end) = (first.base_offset, last.end_offset);
+        directory::check(means.io, log).await?;
         if plan.dirty_from.is_some() && !planted!(HolesAfterThePass) {
             log.borrow_mut().expect_holes(end);
         }
@@ -469,19 +475,15 @@ impl<'a> Pass<'a> {
         let generation = group.iter().map(|segment| segment.generation).max().unwrap_or(0) + 1;
         let into = Segment { generation, ..Segment::new(first.base_offset) };
         let dir = self.log.borrow().dir().to_owned();
-        let old_bytes: u64 = group.iter().map(|segment| segment.size).sum();
-        // Little may be left of it, and then a pass is what makes room. All such tries together get half of what producers leave.
-        let space = self.means.io.disk_space(&dir).await?;
-        let little = space.bytes_available.min(full_below(space.bytes)) / (2 * self.means.shards as u64);
-        let room = if space.bytes_available < old_bytes { little } else { u64::MAX };
-        self.group = Group::new(group.len() > 1);
-        let written = self.write(group, into, &dir, room).await?;
+        // By their generation a gap between segments is told from damage: none that a pass has gone through keeps the first.
+        self.group = Group::new(group.len() > 1 || first.generation == 0);
+        let written = self.write(group, into, &dir).await?;
         let new = written.map(|written| Segment { sealed: true, horizon_ms: self.group.horizon_ms, ..written });
-        self.done.read_bytes += old_bytes;
+        self.done.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
         self.done.written_bytes += new.map_or(0, |new| new.size);
         // What a deleted topic had goes with its directory. If another topic has that one's name by now, the new files are
         // among those that nobody knows, which housekeeping removes.
-        if self.log.borrow().is_deleted() {
+        if self.log.borrow().calls_pass_off() {
             return Ok(false);
         }
         if !self.group.is_changed && self.group.horizon_ms == first.horizon_ms {
@@ -491,8 +493,11 @@ impl<'a> Pass<'a> {
         Ok(self.log.borrow_mut().replace_segments(group, new))
     }
 
-    /// Writes what stays of a group into that segment, durably; `None` if nothing does. More than `room` bytes are ENOSPC.
-    async fn write(&mut self, group: &[Segment], into: Segment, dir: &Path, room: u64) -> io::Result<Option<Segment>> {
+    /// Writes what stays of a group into that segment, durably; `None` if nothing does.
+    async fn write(&mut self, group: &[Segment], into: Segment, dir: &Path) -> io::Result<Option<Segment>> {
+        // On a full disk a pass is what makes room. Those of all cores together may borrow half of what producers leave.
+        let space = self.means.io.disk_space(dir).await?;
+        let spared = space.bytes_available.min(full_below(space.bytes)) / 2;
         let mut active = ActiveSegment::create(self.means.io, dir, into).await?;
         let mut waiting = Vec::with_capacity(SEGMENT_WRITE_BYTES);
         for segment in group {
@@ -504,21 +509,24 @@ impl<'a> Pass<'a> {
                     spend(&self.pace, batch.total_size()).await;
                     let left = self.left(&batch).await?;
                     self.group.is_changed |= !matches!(left, Left::Whole);
+                    let at = waiting.len();
                     match left {
                         Left::Whole => waiting.extend_from_slice(batch.bytes()),
                         Left::Changed(bytes) => waiting.extend_from_slice(&bytes),
                         Left::Nothing => {}
                     }
-                    if active.segment.size + waiting.len() as u64 > room {
-                        return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+                    if planted!(OffsetsChanged) && at == 0 && !waiting.is_empty() {
+                        set_base_offset(&mut waiting, active.segment.end_offset);
                     }
                     if waiting.len() >= SEGMENT_WRITE_BYTES {
                         self.throttle.admit(waiting.len()).await?;
+                        check_room(self.means.io, dir, spared + waiting.len() as u64).await?;
                         append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
                     }
                 }
             }
             if !waiting.is_empty() {
+                check_room(self.means.io, dir, spared + waiting.len() as u64).await?;
                 append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
             }
         }
@@ -593,7 +601,9 @@ impl<'a> Pass<'a> {
         }
         let is_over = is_over || planted!(MarkerBeforeItsData);
         if is_over && self.is_due(batch) {
-            self.group.gone = if aborted.is_some() { batch.last_offset() + 1 } else { self.group.gone };
+            if aborted.is_some() && !planted!(AbortNotCounted) || planted!(CommitCounted) {
+                self.group.gone = batch.last_offset() + 1;
+            }
             return Ok(Left::Nothing);
         }
         self.group.aborted.extend(aborted);

@@ -1,7 +1,7 @@
 //! A partition's directory: whose it is, how it comes to be, and how its files go.
 //!
 //! The data directory is also the operator's: a backup may lie in it under a name that looks like a partition's. The
-//! invariant: a file is removed only under a name that the log itself gives, and a log puts its files only into a
+//! invariant: a file is removed only under a name that the log itself gives, and a log reads and writes only in a
 //! directory that is its own. Where its usual one is taken or cannot be made, it has another, `@<topic id>-<partition>`,
 //! for as long as it lives.
 
@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::PartitionId;
+use super::drain::SharedLog;
 use super::segment::SegmentName;
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::fault::DiskFault;
@@ -18,20 +19,83 @@ use crate::protocol::Uuid;
 
 /// Names the topic id of a partition's directory, as in Kafka.
 pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
-/// Begins a line in it that Kafka's has not, and passes over.
+/// Begin lines in it that Kafka's has not, and passes over.
+const PARTITION: &str = "partition: ";
 const MOVES: &str = "moves: ";
 /// What the names of a segment's files end in.
 const SEGMENT_FILES: [&str; 5] = ["log", "index", "txnindex", "producers", "log.deleted"];
 /// Kafka's, without records.
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 
+/// What a log knows of the directory of its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Claim {
+    /// It has no segment, and needs none. One that is there may be anybody's.
+    None,
+    /// Its segments should be there; it has not looked since the start.
+    Unchecked,
+    /// It is there, and the log's own.
+    Own,
+}
+
+/// What a directory's `partition.metadata` says.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Label {
+    /// The topic that it belongs to.
+    pub topic_id: Option<Uuid>,
+    /// Which partition of it; neither Kafka nor older builds say that.
+    pub partition: Option<i32>,
+    /// How often its log had been moved when it came to be here: of two directories of one log the newer has more.
+    pub moves: u32,
+}
+
+impl Label {
+    /// Reads it; one that is not there says nothing, and a part that cannot be read neither.
+    ///
+    /// # Errors
+    /// If it cannot be opened.
+    pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Label> {
+        let file = match io.open(&dir.join(PARTITION_METADATA), OpenMode::Read).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Label::default()),
+            file => file?,
+        };
+        let (text, _) = file.read_around_faults(io, 0, BLOCK).await?;
+        // A crash may have come before the file was cut to its length.
+        Ok(Label::parse(String::from_utf8_lossy(&text).trim_end_matches('\0')))
+    }
+
+    fn parse(text: &str) -> Label {
+        let said = |key| text.lines().find_map(|line| line.strip_prefix(key));
+        let topic_id = said("topic_id: ").and_then(|id| id.parse().ok());
+        let partition = topic_id.zip(said(PARTITION)).and_then(|(topic_id, line)| {
+            let partition = line.split(' ').next()?.parse().ok()?;
+            (line == partition_line(PartitionId { topic_id, partition })).then_some(partition)
+        });
+        Label { topic_id, partition, moves: said(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0) }
+    }
+
+    /// Whether it says that it is another partition's. A damaged letter changes two bytes of the own topic id at most.
+    pub(crate) fn is_of_another(&self, id: PartitionId) -> bool {
+        let differs = |said: Uuid| said.0.iter().zip(id.topic_id.0).filter(|(said, own)| **said != *own).count() > 2;
+        self.topic_id.is_some_and(differs) || self.partition.is_some_and(|said| said != id.partition)
+    }
+
+    /// Whether it says that it is this one's.
+    pub(crate) fn is_of(&self, id: PartitionId) -> bool {
+        self.topic_id == Some(id.topic_id) && !self.is_of_another(id)
+    }
+}
+
+/// The index with a checksum: a damaged digit would name another partition.
+fn partition_line(id: PartitionId) -> String {
+    format!("{} ({:08x})", id.partition, crc32c::crc32c(id.to_string().as_bytes()))
+}
+
 /// What a directory holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// The topic that it says it belongs to.
-    pub topic_id: Option<Uuid>,
-    /// How often its log had been moved when it came to be here: of two directories of one log the newer has more.
-    pub moves: u32,
+    /// Whose it says it is.
+    pub label: Label,
     /// Whether there are files of records.
     pub has_records: bool,
     /// Whether there is anything that no log has put there.
@@ -48,42 +112,64 @@ impl Contents {
     pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Contents> {
         let entries = io.read_dir(dir).await?;
         let says = entries.iter().any(|entry| entry.name == PARTITION_METADATA && !entry.is_dir);
-        let text = if says { partition_metadata(io, dir).await? } else { String::new() };
-        let said = |key| text.lines().find_map(|line| line.strip_prefix(key));
         Ok(Contents {
-            topic_id: said("topic_id: ").and_then(|id| id.parse().ok()),
-            moves: said(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0),
+            label: if says { Label::of(io, dir).await? } else { Label::default() },
             has_records: entries.iter().any(|entry| is_own(entry) && entry.name.ends_with(".log")),
             has_foreign: !entries.iter().all(is_own),
             is_empty: entries.is_empty(),
         })
     }
 
-    /// Whether it says that it is another topic's. A damaged letter changes two bytes of the own id at most.
-    pub(crate) fn is_of_another(&self, id: PartitionId) -> bool {
-        self.topic_id
-            .is_some_and(|said| said.0.iter().zip(id.topic_id.0).filter(|(said, own)| **said != *own).count() > 2)
-    }
-
     /// Whether a log without a segment may put its files there: what an earlier try has left is its own.
     fn may_be_taken_by(&self, id: PartitionId, dir: &Path) -> bool {
         let is_other = dir.file_name().is_some_and(|name| *name == *other_name(id));
-        let is_own = is_other || self.topic_id.map_or(!self.has_records, |said| said == id.topic_id);
+        let is_own = is_other || self.label.is_of(id) || self.label.topic_id.is_none() && !self.has_records;
         is_own && !self.has_foreign
     }
 }
 
-async fn partition_metadata(io: &Io, dir: &Path) -> io::Result<String> {
-    let file = io.open(&dir.join(PARTITION_METADATA), OpenMode::Read).await?;
-    let (text, _) = file.read_around_faults(io, 0, BLOCK).await?;
-    // A crash may have come before the file was cut to its length.
-    Ok(String::from_utf8_lossy(&text).trim_end_matches('\0').to_owned())
+/// Whether the directory of the log's name is its own. One in which it has segments is, unless it says otherwise.
+///
+/// # Errors
+/// If there is a lack of something.
+pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
+    let (claim, dir, id) = (log.borrow().claim, log.borrow().dir.clone(), log.borrow().id);
+    if claim == Claim::Own || planted!(DirectoryTakenByName) && claim == Claim::Unchecked {
+        return Ok(true);
+    }
+    let label = match Label::of(io, &dir).await {
+        Err(error) if DiskFault::is_of_file(&error) => Label::default(),
+        label => label?,
+    };
+    if label.is_of(id) && log.borrow().dir == dir {
+        log.borrow_mut().claim = Claim::Own;
+    }
+    Ok(label.is_of(id) || claim == Claim::Unchecked && !label.is_of_another(id))
+}
+
+/// To be asked before a log's segments are opened: their names are the same in all partitions, and a start goes by the name of
+/// their directory. It reads a file once in a log's life, or until the right directory is there.
+///
+/// # Errors
+/// If the directory is another partition's, or there is a lack of something.
+pub(crate) async fn check(io: &Io, log: &SharedLog) -> io::Result<()> {
+    if log.borrow().claim != Claim::Unchecked || is_logs_own(io, log).await? {
+        return Ok(());
+    }
+    let what =
+        "is another partition's by its partition.metadata, and is left alone; put the right directory in its place";
+    Err(io::Error::other(format!("{} {what}", log.borrow().dir.display())))
 }
 
 /// Whether it has a name that only a log gives.
 fn is_own(entry: &DirEntry) -> bool {
-    let is_of_segment = || SegmentName::of(&entry.name).is_some_and(|(_, ending)| SEGMENT_FILES.contains(&ending));
-    !entry.is_dir && (entry.name == PARTITION_METADATA || entry.name == LEADER_EPOCHS || is_of_segment())
+    !entry.is_dir
+        && (entry.name == PARTITION_METADATA || entry.name == LEADER_EPOCHS || segment_of(&entry.name).is_some())
+}
+
+/// The segment that has a file of this name; none for a copy that somebody has made of one, as `<segment>.log.bak`.
+pub(super) fn segment_of(name: &str) -> Option<SegmentName> {
+    SegmentName::of(name).filter(|(_, ending)| SEGMENT_FILES.contains(ending)).map(|(segment, _)| segment)
 }
 
 /// The name of a segment's file that is of no use any more, as in Kafka.
@@ -138,7 +224,7 @@ pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<
             if !contents.may_be_taken_by(id, dir) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it holds what is not this partition's"));
             }
-            contents.moves
+            contents.label.moves
         }
         made => made.map(|()| 0)?,
     };
@@ -151,7 +237,7 @@ pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<
 /// # Errors
 /// If that cannot be written, or not be flushed.
 pub(super) async fn identify(io: &Io, dir: &Path, id: PartitionId, moves: u32) -> io::Result<()> {
-    let mut text = format!("version: 0\ntopic_id: {}", id.topic_id);
+    let mut text = format!("version: 0\ntopic_id: {}\n{PARTITION}{}", id.topic_id, partition_line(id));
     if moves > 0 {
         text.push_str(&format!("\n{MOVES}{moves}"));
     }

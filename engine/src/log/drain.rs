@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::directory;
+use super::directory::{self, Claim};
 use super::log_record::LogRecord;
 use super::offset_index::ENTRY_BYTES;
 use super::partition_log::Log;
@@ -24,7 +24,7 @@ use super::segment::{ActiveSegment, Indexes, Segment, SegmentSync, time_of};
 use super::tail::Chunk;
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{ROLLS_BY_TIME, SEGMENT_WRITE_BYTES};
+use crate::limits::{EARLY_ROLLS, SEGMENT_WRITE_BYTES};
 use crate::record::batch::{BatchView, batches};
 
 /// A log that its core's tasks share. No borrow is held over an await.
@@ -78,7 +78,7 @@ pub(super) async fn drain_pieces(io: &Io, log: &SharedLog, places: &Places) -> i
         open_active(io, log, places).await?;
         let piece = {
             let log = log.borrow();
-            next_piece(&log, log.tail.from(log.drained_end_offset), rolls < ROLLS_BY_TIME)
+            next_piece(&log, log.tail.from(log.drained_end_offset), rolls < EARLY_ROLLS)
         };
         let Some(piece) = piece else { return Ok(()) };
         if let Some(base_offset) = piece.rolls {
@@ -139,6 +139,7 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
         return Ok(());
     }
     places.take(io, log).await?;
+    directory::check(io, log).await?;
     // A file that somebody has removed takes writes as before, and is gone with this process.
     let is_removed = log.borrow().segments.active.as_ref().is_some_and(|active| !active.file().has_name());
     if is_removed {
@@ -168,7 +169,11 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
 }
 
 /// The next bytes of `chunks` for one segment: up to a write's size, or to where the segment is full.
-pub(super) fn next_piece<'a>(log: &Log, chunks: impl Iterator<Item = &'a Chunk>, rolls_by_time: bool) -> Option<Piece> {
+pub(super) fn next_piece<'a>(
+    log: &Log,
+    chunks: impl Iterator<Item = &'a Chunk>,
+    may_roll_early: bool,
+) -> Option<Piece> {
     if log.deleted {
         return None;
     }
@@ -194,8 +199,8 @@ pub(super) fn next_piece<'a>(log: &Log, chunks: impl Iterator<Item = &'a Chunk>,
                 // where the next one begins.
                 Some(segment) if taken == 0 && batch.base_offset() != segment.end_offset => true,
                 Some(segment) => {
-                    is_full(log, &segment, size, &batch)
-                        || rolls_by_time && size > 0 && is_old(log, &segment, time_of(&batch, chunk.received_s))
+                    let is_old = size > 0 && is_old(log, &segment, time_of(&batch, chunk.received_s));
+                    is_full(log, &segment, size, &batch) || may_roll_early && (is_old || has_full_index(log, &segment))
                 }
             };
             if full && taken > 0 {
@@ -237,14 +242,16 @@ fn is_old(log: &Log, segment: &Segment, now_ms: i64) -> bool {
         && now_ms.saturating_sub(segment.first_timestamp) > log.config.segment_ms - jitter_ms(log, segment.base_offset)
 }
 
-/// Its other rules: bytes, the index, offsets beyond 32 bits. `size` is the segment's with what this piece has taken.
+/// Its rule for the index.
+fn has_full_index(log: &Log, segment: &Segment) -> bool {
+    segment.size > 0 && (segment.runs as usize + 1) * ENTRY_BYTES > log.config.segment_index_bytes
+}
+
+/// Its other rules: bytes, offsets beyond 32 bits. `size` is the segment's with what this piece has taken.
 fn is_full(log: &Log, segment: &Segment, size: u64, batch: &BatchView<'_>) -> bool {
-    let config = &log.config;
-    let too_large = size > 0 && size + batch.total_size() as u64 > config.segment_bytes;
-    let index_bytes = (segment.runs as usize + 1) * ENTRY_BYTES;
-    let too_many_runs = segment.size > 0 && index_bytes > config.segment_index_bytes;
+    let too_large = size > 0 && size + batch.total_size() as u64 > log.config.segment_bytes;
     let too_far = batch.last_offset() - segment.base_offset > i64::from(i32::MAX);
-    too_large || too_many_runs || too_far
+    too_large || too_far
 }
 
 /// What is taken off a segment's greatest age, so that not all partitions of a topic begin new ones at once: the same
@@ -261,7 +268,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
     let (seal, mut dir, id, has_dir) = {
         let mut log = log.borrow_mut();
         let seal = log.segments.active.as_deref_mut().map(ActiveSegment::prepare_seal);
-        (seal, log.dir.clone(), log.id, log.has_dir)
+        (seal, log.dir.clone(), log.id, log.claim != Claim::None)
     };
     if let Some(seal) = seal {
         match seal.run().await? {
@@ -275,7 +282,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
         dir = place.into();
         log.borrow_mut().dir = dir.clone();
         made?;
-        log.borrow_mut().has_dir = true;
+        log.borrow_mut().claim = Claim::Own;
     }
     let mut active = match ActiveSegment::create(io, &dir, Segment::new(base_offset)).await {
         // The directory is gone with all that it held. What the journal has goes into a new one.

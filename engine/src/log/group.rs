@@ -28,6 +28,8 @@ pub(super) const ENTRY_BYTES: usize = 61;
 /// "CLJF": the header of a journal file.
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"CLJF");
 const FILE_HEADER_BYTES: usize = 64;
+/// Of a [`FileSpan`] with its checksum.
+const FILE_SPAN_BYTES: usize = 13;
 
 /// Where a journal file's groups start: after two copies of its header.
 pub(crate) const FILE_GROUPS_START: u64 = 2 * BLOCK as u64;
@@ -158,6 +160,11 @@ impl GroupBuilder {
     /// Whether nothing has been added.
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// How many entries it has.
+    pub(crate) fn entries(&self) -> usize {
+        self.entries.len()
     }
 
     /// Bytes of its payloads.
@@ -406,11 +413,37 @@ pub(crate) struct FileHeader {
     pub last_crc: u32,
     /// Every group up to this sequence was durable when the file was begun.
     pub synced_up_to: u64,
+    /// How far the journal reaches from here; the default if the header does not say.
+    pub span: FileSpan,
+}
+
+/// What tells a journal that has lost its end from one that ends there. It stands behind the header's checksum, with one of its
+/// own: older builds do not read so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FileSpan {
+    /// The file's length.
+    pub bytes: u64,
+    /// Whether the next file of the journal has been begun, durably. The second copy of the header alone says so.
+    pub is_followed: bool,
 }
 
 impl FileHeader {
     /// Two copies, a block each.
     pub(crate) fn encode(&self) -> Bytes {
+        let block = self.encode_copy();
+        let mut both = Buffer::with_capacity(2 * BLOCK);
+        both.extend_from_slice(&block);
+        both.extend_from_slice(&block);
+        both.freeze()
+    }
+
+    /// The write that says that the next file has been begun: its position and its bytes. A tear of it leaves the first copy.
+    pub(super) fn encode_followed(&self) -> (u64, Bytes) {
+        let followed = FileHeader { span: FileSpan { is_followed: true, ..self.span }, ..*self };
+        (BLOCK as u64, Buffer::copy_of(&followed.encode_copy()).freeze())
+    }
+
+    fn encode_copy(&self) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK);
         block.put_u32_le(FILE_MAGIC);
         block.put_u16_le(VERSION);
@@ -423,22 +456,26 @@ impl FileHeader {
         block.put_u64_le(self.synced_up_to);
         let crc = crc32c::crc32c(&block);
         block.put_u32_le(crc);
+        block.put_u64_le(self.span.bytes);
+        block.put_u8(u8::from(self.span.is_followed));
+        block.put_u32_le(crc32c::crc32c_append(crc, &block[FILE_HEADER_BYTES..]));
         block.resize(BLOCK, 0);
-        let mut both = Buffer::with_capacity(2 * BLOCK);
-        both.extend_from_slice(&block);
-        both.extend_from_slice(&block);
-        both.freeze()
+        block
     }
 
     /// The header in either of the file's first two blocks.
     pub(crate) fn parse(bytes: &[u8]) -> Option<FileHeader> {
-        bytes.chunks(BLOCK).take(2).find_map(FileHeader::parse_copy)
+        let mut copies = bytes.chunks(BLOCK).take(2).filter_map(FileHeader::parse_copy);
+        let first = copies.next()?;
+        let knows_more = |second: &FileHeader| second.lineage == first.lineage && second.span != FileSpan::default();
+        Some(copies.next().filter(knows_more).unwrap_or(first))
     }
 
     fn parse_copy(block: &[u8]) -> Option<FileHeader> {
         let checked = block.get(..FILE_HEADER_BYTES)?;
         let (mut body, mut crc) = checked.split_at(FILE_HEADER_BYTES - 4);
-        if crc32c::crc32c(body) != crc.get_u32_le() || body.get_u32_le() != FILE_MAGIC {
+        let crc = crc.get_u32_le();
+        if crc32c::crc32c(body) != crc || body.get_u32_le() != FILE_MAGIC {
             return None;
         }
         if !(OLDEST_VERSION..=VERSION).contains(&body.get_u16_le()) {
@@ -453,7 +490,17 @@ impl FileHeader {
             last_sequence: body.get_u64_le(),
             last_crc: body.get_u32_le(),
             synced_up_to: body.get_u64_le(),
+            span: FileSpan::parse(&block[FILE_HEADER_BYTES..], crc).unwrap_or_default(),
         })
+    }
+}
+
+impl FileSpan {
+    /// Its checksum goes on from the header's.
+    fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
+        let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
+        let is_whole = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();
+        is_whole.then(|| FileSpan { bytes: body.get_u64_le(), is_followed: body.get_u8() != 0 })
     }
 }
 
@@ -523,8 +570,12 @@ mod tests {
 
     #[test]
     fn either_copy_of_a_file_header_serves() {
-        let header = FileHeader { lineage: lineage(), last_sequence: 41, last_crc: 5, synced_up_to: 40 };
+        let span = FileSpan { bytes: 1 << 20, is_followed: false };
+        let header = FileHeader { lineage: lineage(), last_sequence: 41, last_crc: 5, synced_up_to: 40, span };
         let mut bytes = header.encode().to_vec();
+        let (position, followed) = header.encode_followed();
+        let later = [&bytes[..position as usize], &followed].concat();
+        assert_eq!(FileHeader::parse(&later).map(|said| said.span), Some(FileSpan { is_followed: true, ..span }));
         bytes[20] ^= 1;
         assert_eq!(FileHeader::parse(&bytes), Some(header));
         bytes[BLOCK + 20] ^= 1;

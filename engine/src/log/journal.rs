@@ -6,6 +6,9 @@
 //! headers of their files, are complete. A write that lacks memory is done again until it succeeds, and those after it wait.
 //! Any other that fails ends the journal for good: nothing more becomes durable, and [`DiskFailure`] tells the core to
 //! leave. It does not know what the entries mean.
+//!
+//! A file counts as begun when its header is durable, and after that the header of the file before it, which says so: a start
+//! can then tell that the newest file is lost.
 
 mod files;
 
@@ -19,8 +22,10 @@ use bytes::Bytes;
 
 use files::{Files, For, Full, Large, LargeUse, LargeWaiting};
 
-use super::group::{Entry, FILE_GROUPS_START, FileHeader, Group, GroupBuilder, GroupPlace, Lineage};
-use crate::io::buffer::BLOCK;
+use super::group::{
+    ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan, Group, GroupBuilder, GroupPlace, Lineage,
+};
+use crate::io::buffer::{BLOCK, round_up};
 use crate::io::local::Bell;
 use crate::io::{Class, File, Instant, Io};
 use crate::limits::{GROUP_BYTES, GROUPS_IN_FLIGHT, SEAL_AFTER, largest_batch};
@@ -98,11 +103,20 @@ pub struct DurableGroup {
 
 struct Current {
     file: File,
-    lineage: Lineage,
+    header: FileHeader,
     position: u64,
     /// Where its groups end at the latest.
     end: u64,
     large: Option<LargeUse>,
+}
+
+/// A file whose header is still to be written.
+struct Switch {
+    file: File,
+    header: FileHeader,
+    /// The file before it, unless it is the first of this start.
+    previous: Option<(File, FileHeader)>,
+    ticket: u64,
 }
 
 struct Written {
@@ -204,9 +218,9 @@ impl Journal {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
         }
-        let header = self.switch_file(false);
-        header.0.write_durable_despite_lacks(&self.io, 0, header.1).await?;
-        self.complete(header.2);
+        let Switch { file, header, ticket, .. } = self.switch_file(false);
+        file.write_durable_despite_lacks(&self.io, 0, header.encode()).await?;
+        self.complete(ticket);
         let journal = self.clone();
         self.io.spawn(Class::Foreground, async move { journal.write_groups().await });
         let journal = self.clone();
@@ -218,7 +232,9 @@ impl Journal {
 
     /// Whether an entry of `len` bytes can be appended now.
     pub(crate) fn has_room(&self, len: usize) -> bool {
-        let kept_in_last = if len == 0 { 0 } else { KEPT_FOR_STARTS };
+        // The next group repeats the directory of this one.
+        let directory = round_up(ENTRY_BYTES * (self.state.borrow().open.entries() + 1)) as u64;
+        let kept_in_last = if len == 0 { 0 } else { KEPT_FOR_STARTS + directory };
         self.has_room_for(For::News, len, kept_in_last)
     }
 
@@ -370,7 +386,7 @@ impl Journal {
     /// file.
     pub(crate) fn current_file_sequence(&self) -> u64 {
         let state = self.state.borrow();
-        state.current.as_ref().map_or(state.start.file_sequence, |current| current.lineage.file_sequence)
+        state.current.as_ref().map_or(state.start.file_sequence, |current| current.header.lineage.file_sequence)
     }
 
     /// The id of this start's journal.
@@ -413,7 +429,7 @@ impl Journal {
     }
 
     /// Closes the open group and begins its write, and that of a new file's header if it needs one.
-    fn write_group(&self) {
+    pub(super) fn write_group(&self) {
         let size = {
             let state = self.state.borrow();
             state.open.size(state.last_entries.len()) as u64
@@ -421,14 +437,15 @@ impl Journal {
         let is_large = self.is_large(self.state.borrow().open.payload_bytes());
         let left = self.state.borrow().current.as_ref().map_or(0, |current| current.end - current.position);
         if is_large || size > left {
-            let (file, header, ticket) = self.switch_file(is_large);
-            self.spawn_write(file, 0, header, ticket);
+            let (journal, switch) = (self.clone(), self.switch_file(is_large));
+            self.spawn_write(switch.ticket, async move { journal.write_headers(switch).await });
         }
         let (file, position, bytes, ticket) = self.close_group();
         if planted!(AcknowledgeBeforeFlush) {
             self.complete(ticket);
         }
-        self.spawn_write(file, position, bytes, ticket);
+        let journal = self.clone();
+        self.spawn_write(ticket, async move { journal.write(&file, position, bytes).await });
         self.work_bell.ring();
     }
 
@@ -436,7 +453,7 @@ impl Journal {
         let state = &mut *self.state.borrow_mut();
         let current = state.current.as_mut().expect("a file is begun before groups are written");
         let place = GroupPlace {
-            lineage: current.lineage,
+            lineage: current.header.lineage,
             sequence: state.last_sequence + 1,
             synced_up_to: state.synced_up_to,
             previous_crc: state.last_crc,
@@ -461,7 +478,7 @@ impl Journal {
     }
 
     /// Makes a free file, or the large one, the current one; its header has to be written.
-    fn switch_file(&self, to_large: bool) -> (File, Bytes, u64) {
+    fn switch_file(&self, to_large: bool) -> Switch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
         let holds_copy = std::mem::take(&mut state.opens_copy);
@@ -474,17 +491,21 @@ impl Journal {
             (file, self.config.file_bytes)
         };
         let large = to_large.then_some(LargeUse { bytes: end, holds_copy });
-        let file_sequence =
-            state.current.as_ref().map_or(state.start.file_sequence, |current| current.lineage.file_sequence + 1);
+        let file_sequence = state
+            .current
+            .as_ref()
+            .map_or(state.start.file_sequence, |current| current.header.lineage.file_sequence + 1);
         let lineage = Lineage { journal: state.start.journal, file_sequence, incarnation };
         let header = FileHeader {
             lineage,
             last_sequence: state.last_sequence,
             last_crc: state.last_crc,
             synced_up_to: state.synced_up_to,
+            span: FileSpan { bytes: end, is_followed: false },
         };
-        let next = Current { file: file.clone(), lineage, position: FILE_GROUPS_START, end, large };
-        if let Some(Current { file, lineage, large, .. }) = state.current.replace(next) {
+        let previous = state.current.as_ref().map(|current| (current.file.clone(), current.header));
+        let next = Current { file: file.clone(), header, position: FILE_GROUPS_START, end, large };
+        if let Some(Current { file, header, large, .. }) = state.current.replace(next) {
             let is_kept = match large {
                 // Of those that a start has needed one stays.
                 Some(_) => !state.files.unbounded || !state.files.full.iter().any(|full| full.large.is_some()),
@@ -492,39 +513,54 @@ impl Journal {
             };
             state.files.count -= usize::from(!is_kept && large.is_none());
             let file = is_kept.then_some(file);
-            state.files.full.push_back(Full { sequence: lineage.file_sequence, file, large });
+            state.files.full.push_back(Full { sequence: header.lineage.file_sequence, file, large });
         }
         let ticket = state.first_in_flight + state.in_flight.len() as u64;
         state.in_flight.push_back(Written { group: None, opened: state.opened, done: false });
-        (file, header.encode(), ticket)
+        Switch { file, header, previous, ticket }
     }
 
-    fn spawn_write(&self, file: File, position: u64, bytes: Bytes, ticket: u64) {
+    /// Writes a new file's header, and then says so in the file before it.
+    async fn write_headers(&self, switch: Switch) -> io::Result<()> {
+        self.write(&switch.file, 0, switch.header.encode()).await?;
+        let Some((file, header)) = switch.previous.filter(|_| !planted!(NextFileUnannounced)) else { return Ok(()) };
+        // That file's own header may still be on its way to the same block.
+        self.durable_bell.until(|| (self.state.borrow().first_in_flight >= switch.ticket).then_some(())).await;
+        let (position, bytes) = header.encode_followed();
+        self.write(&file, position, bytes).await
+    }
+
+    /// Has `write` done beside others; its end completes the ticket, or ends the journal.
+    fn spawn_write(&self, ticket: u64, write: impl Future<Output = io::Result<()>> + 'static) {
         let journal = self.clone();
         self.io.spawn(Class::Foreground, async move {
-            // Until a start has taken over what it found, it serves nobody.
-            let is_start = planted!(ServeBeforeRecoveryFlush) && journal.state.borrow().files.unbounded;
-            let (began, written) = (journal.io.now(), bytes.len());
-            let mut result = match planted!(WriteWithoutFlush) || is_start {
-                true => file.write_at(position, bytes.clone()).await,
-                false => file.write_durable_despite_lacks(&journal.io, position, bytes.clone()).await,
-            };
-            if planted!(LackEndsJournal) {
-                result = file.write_durable_at(position, bytes.clone()).await;
-            }
-            if result.is_err() && planted!(RetryFailedFlush) {
-                result = file.sync().await;
-            }
-            match result {
-                Ok(()) => {
-                    let stats = &journal.io.stats().journal;
-                    stats.flush.record(journal.io.now().since(began));
-                    stats.written_bytes.add(written as u64);
-                    journal.complete(ticket);
-                }
+            match write.await {
+                Ok(()) => journal.complete(ticket),
                 Err(error) => journal.failure.set(format!("a write of the journal failed: {error}")),
             }
         });
+    }
+
+    /// Writes, with a flush.
+    async fn write(&self, file: &File, position: u64, bytes: Bytes) -> io::Result<()> {
+        // Until a start has taken over what it found, it serves nobody.
+        let is_start = planted!(ServeBeforeRecoveryFlush) && self.state.borrow().files.unbounded;
+        let (began, written) = (self.io.now(), bytes.len());
+        let mut result = match planted!(WriteWithoutFlush) || is_start {
+            true => file.write_at(position, bytes.clone()).await,
+            false => file.write_durable_despite_lacks(&self.io, position, bytes.clone()).await,
+        };
+        if planted!(LackEndsJournal) {
+            result = file.write_durable_at(position, bytes.clone()).await;
+        }
+        if result.is_err() && planted!(RetryFailedFlush) {
+            result = file.sync().await;
+        }
+        result?;
+        let stats = &self.io.stats().journal;
+        stats.flush.record(self.io.now().since(began));
+        stats.written_bytes.add(written as u64);
+        Ok(())
     }
 
     /// Notes a completed write and hands out the groups that are durable by it.

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use super::PartitionId;
 use super::cleaner::{Bounds, Compaction};
 use super::direct::Direct;
+use super::directory::Claim;
 use super::group::{Entry, EntryKind};
 use super::journal::Journal;
 use super::leader_epochs::LeaderEpochs;
@@ -111,8 +112,8 @@ pub struct Log {
     pub(crate) is_pruned_now: bool,
     /// Whether files were made or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
-    /// Whether its directory is there, and its own.
-    pub(super) has_dir: bool,
+    /// What is known of its directory.
+    pub(super) claim: Claim,
     /// Whether housekeeping looks at it in each round, and when it writes a checkpoint.
     pub(crate) watched: [bool; 2],
     /// What of it counts for the core, in bytes.
@@ -146,7 +147,7 @@ impl Log {
     /// [`Log::replay`].
     pub(crate) fn restore(record: LogRecord, dir: PathBuf, config: LogConfig) -> Log {
         let end = record.drained_end_offset.max(record.damaged.last().map_or(0, |range| range.1));
-        let has_dir = !record.segments.is_empty();
+        let claim = if record.segments.is_empty() { Claim::None } else { Claim::Unchecked };
         Log {
             id: record.id,
             dir: dir.into(),
@@ -182,7 +183,7 @@ impl Log {
             is_compacted_now: false,
             is_pruned_now: false,
             directory_dirty: false,
-            has_dir,
+            claim,
             watched: [false; 2],
             counted_bytes: 0,
             unremoved_bytes: 0,
@@ -249,6 +250,13 @@ impl Log {
         }
     }
 
+    /// The batches before `end_offset` are lost. A transaction that was open before them may have ended there, and the next
+    /// marker of its producer would be taken for its own.
+    fn note_lost(&mut self, end_offset: i64) {
+        let open = self.producers.first_open_offset().filter(|_| !planted!(LostMarkerForgotten));
+        self.aborted.extend(open.map(|first_offset| AbortedTransaction::unknown(first_offset, end_offset)));
+    }
+
     /// From now on its producers are remembered in `memory`, as long as there is room.
     pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory) {
         self.producers.count_in(memory);
@@ -290,6 +298,11 @@ impl Log {
         self.segments.has(name)
     }
 
+    /// Whether it is a loss that the segment's files are gone.
+    pub(super) fn misses(&self, name: SegmentName) -> bool {
+        self.has_segment(name) && !self.deleted
+    }
+
     /// Its directory.
     pub(crate) fn dir(&self) -> &Rc<Path> {
         &self.dir
@@ -302,7 +315,7 @@ impl Log {
             "{}: a log is moved when it is still",
             self.id
         );
-        (self.dir, self.has_dir, self.directory_dirty) = (dir, true, false);
+        (self.dir, self.claim, self.directory_dirty) = (dir, Claim::Own, false);
     }
 
     /// Whether its batches cannot be put into a segment: the journal keeps what there is, and no more is taken.
@@ -427,7 +440,8 @@ impl Log {
 
     /// The oldest journal file that the log still needs.
     pub(crate) fn oldest_journal_file(&self) -> Option<u64> {
-        self.tail.from(self.drained_end_offset).map(|chunk| chunk.file_sequence).min()
+        let files = self.tail.from(self.drained_end_offset).map(|chunk| chunk.file_sequence);
+        if planted!(RecycledByEnd) { files.max() } else { files.min() }
     }
 
     /// From now on appends go past the journal; true if the caller must see to [`super::direct::write_waiting`]. Not
@@ -689,6 +703,9 @@ impl Log {
                 journal.append(self.entry(EntryKind::Cut, from, end, 0), &[], |_| {});
                 self.end_at(below);
                 if let Some(rest) = rest {
+                    if planted!(RestApart) {
+                        journal.write_group();
+                    }
                     if !planted!(CutForgetsRestOfRun) {
                         let entry = self.entry(EntryKind::Append, rest.base_offset, end, rest.received_s);
                         journal.append(entry, &rest.bytes, |_| {});
@@ -723,10 +740,16 @@ impl Log {
         for batch in chunks.iter().flat_map(|chunk| batches(&chunk.bytes)) {
             let batch = batch.expect("a journal entry holds whole batches");
             if batch.base_offset() >= drained_end {
+                if self.damage_at(batch.base_offset() - 1).is_some() && batch.base_offset() > drained_end {
+                    self.note_lost(batch.base_offset());
+                }
                 self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
                 self.note_producer(&batch, batch.base_offset());
                 undrained += batch.total_size();
             }
+        }
+        if self.damage_at(end - 1).is_some() && end > drained_end {
+            self.note_lost(end);
         }
         // All of them are durable.
         self.ending.clear();
@@ -763,6 +786,7 @@ impl Log {
     pub(crate) fn mark_damaged(&mut self, end: i64) {
         if end > self.log_end_offset {
             self.damaged.push((self.log_end_offset, end));
+            self.note_lost(end);
             self.log_end_offset = end;
             self.durable_end_offset = end;
             self.dirty = true;
@@ -829,8 +853,8 @@ impl Log {
             epochs: self.epochs.before(self.drained_end_offset.max(self.log_start_offset + 1)),
             damaged: self.damaged.clone(),
             suspended: self.suspended,
-            bounds: self.bounds,
-            cut: if planted!(NoCutInCheckpoint) { 0 } else { self.cuts.0 },
+            bounds: Bounds { gone: if planted!(GoneNotDurable) { 0 } else { self.bounds.gone }, ..self.bounds },
+            cut: if planted!(NoCutInCheckpoint) { 0 } else { self.cuts.0 + u32::from(planted!(CheckpointBeforeCut)) },
         }
     }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use super::PartitionId;
-use super::directory::Contents;
+use super::directory::{self, Claim, Label};
 use super::drain::SharedLog;
 use super::segment::{Segment, SegmentName};
 use super::truncation;
@@ -21,7 +21,10 @@ use crate::io::{Instant, Io};
 /// # Errors
 /// If the directory cannot be read or a file not be removed.
 pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
-    if !has_dir(io, log).await? {
+    directory::check(io, log).await?;
+    // One that had a segment once, and has none now, may have a directory.
+    let may_have_dir = log.borrow().claim != Claim::None || log.borrow().drained_end_offset > 0;
+    if !may_have_dir || !directory::is_logs_own(io, log).await? {
         return Ok(true);
     }
     let (dir, id, known) = {
@@ -41,23 +44,6 @@ pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instan
     let mut log = log.borrow_mut();
     (log.draining, log.is_pruned_now) = (false, false);
     result
-}
-
-/// Whether the log has a directory; one that had a segment once, and has none now, may have.
-async fn has_dir(io: &Io, log: &SharedLog) -> io::Result<bool> {
-    let (dir, id) = {
-        let log = log.borrow();
-        if log.has_dir || log.drained_end_offset == 0 {
-            return Ok(log.has_dir);
-        }
-        (log.dir.clone(), log.id)
-    };
-    let is_own = match Contents::of(io, &dir).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        contents => contents?.topic_id == Some(id.topic_id),
-    };
-    log.borrow_mut().has_dir |= is_own;
-    Ok(is_own)
 }
 
 async fn remove_all_but(
@@ -80,7 +66,7 @@ async fn remove_all_but(
     io.sync_dir(dir).await.map(|()| unknown.is_empty())
 }
 
-/// The names of files in `dir` that are of segments which are not known; none if the directory is another topic's.
+/// The names of files in `dir` that are of segments which are not known; none if the directory is another partition's.
 pub(super) async fn unknown_files(
     io: &Io,
     dir: &Path,
@@ -88,9 +74,10 @@ pub(super) async fn unknown_files(
     is_known: impl Fn(SegmentName) -> bool,
 ) -> io::Result<Vec<String>> {
     let names = io.read_dir(dir).await?.into_iter().map(|entry| entry.name);
-    let unknown: Vec<_> = names.filter(|name| SegmentName::of(name).is_some_and(|(name, _)| !is_known(name))).collect();
-    if !unknown.is_empty() && Contents::of(io, dir).await?.is_of_another(id) {
-        tracing::warn!(partition = %id, "{} names another topic in its partition.metadata: no file there is removed until it names this one", dir.display());
+    let unknown: Vec<_> =
+        names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
+    if !unknown.is_empty() && Label::of(io, dir).await?.is_of_another(id) {
+        tracing::warn!(partition = %id, "{} names another partition in its partition.metadata: no file there is removed until it names this one", dir.display());
         return Ok(Vec::new());
     }
     Ok(unknown)

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::PartitionId;
+use super::directory;
 use super::drain::SharedLog;
 use super::offset_index;
 pub(super) use super::offset_index::Run;
@@ -118,6 +119,15 @@ impl OpenSegments {
         Permit(self.clone())
     }
 
+    /// Waits until a read of that log's segments may begin.
+    ///
+    /// # Errors
+    /// See [`directory::check`].
+    pub(super) async fn permit_for(&self, io: &Io, log: &SharedLog) -> io::Result<Permit> {
+        let permit = self.permit().await;
+        directory::check(io, log).await.map(|()| permit)
+    }
+
     fn get(&self, id: PartitionId, segment: &Segment) -> Option<Rc<Opened>> {
         let mut cache = self.0.opened.borrow_mut();
         let at = cache.iter().rposition(|opened| opened.key == (id, segment.name(), segment.size))?;
@@ -192,7 +202,7 @@ pub(crate) async fn read(
             visible_end
         };
         // A plan has hold of an open file.
-        let _permit = opened.permit().await;
+        let _permit = opened.permit_for(io, log).await?;
         let disk =
             plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().bounds.decided);
         let Some(disk) = disk else {
@@ -257,7 +267,7 @@ pub(crate) async fn aborted_transactions(
         let entries = match loaded {
             Some(entries) => entries,
             None => {
-                let _permit = opened.permit().await;
+                let _permit = opened.permit_for(io, log).await?;
                 let loaded = transaction_index::load_or_rebuild(io, &dir, &segments).await;
                 let is_whole = loaded.as_ref().is_ok_and(|loaded| loaded.in_file);
                 // Compaction may have put others in their place: of files that are gone nobody can say what was aborted.
@@ -499,7 +509,7 @@ pub(crate) async fn end_of_damage(io: &Io, log: &SharedLog, opened: &OpenSegment
     if let Some((_, end)) = log.borrow().damage_at(offset) {
         return Ok(end);
     }
-    let _permit = opened.permit().await;
+    let _permit = opened.permit_for(io, log).await?;
     let disk = plan(&log.borrow(), offset);
     let Some(disk) = disk else { return Ok(offset + 1) };
     let runs = match disk.open(io, opened).await {
@@ -529,7 +539,7 @@ async fn next_candidate(
     target: i64,
 ) -> io::Result<Option<i64>> {
     loop {
-        let _permit = opened.permit().await;
+        let _permit = opened.permit_for(io, log).await?;
         let disk = {
             let log = log.borrow();
             if offset >= log.drained_end_offset {

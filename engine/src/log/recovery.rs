@@ -4,7 +4,8 @@
 //! *torn* otherwise. Nothing after a torn group was ever acknowledged: it is left alone, and the next file's
 //! header cuts it off. The offsets of a corrupt group are known from the group after it; they stay taken,
 //! and are answered CORRUPT_MESSAGE. Where two neighbours are lost, a partition whose end cannot be proved
-//! takes no produce until an operator accepts the loss. Everything that was read is flushed before it is
+//! takes no produce until an operator accepts the loss. So it is where the journal has lost its end: a file's header says how
+//! long the file is, and whether another follows it. Everything that was read is flushed before it is
 //! believed: after a kill the data may sit in the device's cache alone.
 //!
 //! Where a log was cut (see [`super::truncation`]), what was written before counts only below that place. Copies of what is
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use super::PartitionId;
 use super::checkpoint::{self, Contents};
 use super::direct::Extent;
-use super::group::{Entry, EntryKind, FILE_GROUPS_START, FileHeader, Group, GroupPlace, Lineage};
+use super::group::{Entry, EntryKind, FILE_GROUPS_START, FileHeader, FileSpan, Group, GroupPlace, Lineage};
 use super::journal::{JournalStart, file_number, lock};
 use super::log_record::LogRecord;
 use crate::io::buffer::Buffer;
@@ -72,15 +73,10 @@ pub(crate) struct RecoveredJournal {
     pub free: Vec<String>,
     /// The newest generation of its checkpoint.
     pub generation: u64,
+    /// Whether a start has taken over its logs into it, and a checkpoint says so.
+    pub has_checkpoint: bool,
     /// The number for the next file.
     pub next_name: u32,
-}
-
-impl RecoveredJournal {
-    /// Whether there is none of its files, and no checkpoint.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.generation == 0 && self.needed.is_empty() && self.free.is_empty()
-    }
 }
 
 /// Everything that was found.
@@ -104,7 +100,14 @@ pub(crate) struct Recovered {
 impl Recovered {
     /// Whether no journal has ever had a checkpoint: that of a start comes before the first topic.
     pub(crate) fn lacks_checkpoints(&self) -> bool {
-        self.journals.iter().all(|journal| journal.generation == 0)
+        self.journals.iter().all(|journal| !journal.has_checkpoint)
+    }
+
+    /// Whether it is known which segments the partition has, if any. A journal that has lost its checkpoint tells of the newest
+    /// records alone.
+    pub(crate) fn knows_segments_of(&self, id: PartitionId) -> bool {
+        let has_lost_one = self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
+        self.logs.get(&id).is_some_and(|log| !has_lost_one || log.record.drained_end_offset > 0)
     }
 }
 
@@ -181,7 +184,7 @@ pub(crate) async fn read_journal(
         tracing::debug!(dir = %dir.display(), generation, ?start, logs, "a checkpoint was read");
     }
     let mut bytes_read = 0;
-    let Files { files, free, next_name, is_first_lost } =
+    let Files { files, free, next_name, is_first_lost, is_last_lost } =
         read_files(io, &dir, &contents, quarantine.is_none(), &mut bytes_read).await?;
     let mut walk = walk::walk(io, &files, &Drained::new(&contents), quarantine).await?;
     bytes_read += files.iter().map(|file| file.pieces.bytes_read()).sum::<u64>();
@@ -191,8 +194,13 @@ pub(crate) async fn read_journal(
         walk.unknown.push(files.first().map_or(start.last_sequence, |next| next.header.last_sequence));
         walk.corrupt_groups += 1;
     }
+    if is_last_lost {
+        tracing::error!(dir = %dir.display(), "the newest file of the journal is lost: nobody knows what it held");
+        walk.lose_end();
+    }
     let needed = files.iter().map(|file| file.name.clone()).collect();
-    let journal = RecoveredJournal { number, dir, start, needed, free, generation, next_name };
+    let has_checkpoint = contents.iter().any(|contents| !contents.start.is_first());
+    let journal = RecoveredJournal { number, dir, start, needed, free, generation, has_checkpoint, next_name };
     Ok(Reading { journal, contents, walk, bytes_read })
 }
 
@@ -237,6 +245,8 @@ struct Files {
     next_name: u32,
     /// The first that the replay needs is not there, or cannot be told from a free one.
     is_first_lost: bool,
+    /// So it is with one that follows the last of `files`.
+    is_last_lost: bool,
 }
 
 async fn read_files(
@@ -285,9 +295,10 @@ async fn read_files(
     }
     files.sort_by_key(|file| file.header.lineage.file_sequence);
     let is_first_lost = missing(&files, contents).contains(&needed_from);
+    let is_last_lost = files.last().is_some_and(|last| last.header.span.is_followed);
     *bytes_read += free.iter().map(|(_, pieces)| pieces.bytes_read()).sum::<u64>();
     let free = free.into_iter().map(|(name, _)| name).collect();
-    Ok(Files { files, free, next_name, is_first_lost })
+    Ok(Files { files, free, next_name, is_first_lost, is_last_lost })
 }
 
 /// A file of the journal, to be read: what it holds is on stable storage from now on, and nobody writes to it any more.
@@ -332,7 +343,8 @@ fn missing(files: &[JournalFile], contents: &[Contents]) -> BTreeSet<u64> {
     let is_end = there.is_empty() && matches!(contents, [only] if only.start.is_end);
     let needed_from = contents.iter().map(|contents| contents.start.file_sequence).min();
     let Some(needed_from) = needed_from.filter(|_| !is_end) else { return BTreeSet::new() };
-    let last = there.last().copied().unwrap_or(needed_from);
+    let said = |file: &JournalFile| file.header.lineage.file_sequence + u64::from(file.header.span.is_followed);
+    let last = files.iter().map(said).max().unwrap_or(needed_from);
     (needed_from..=last).filter(|sequence| !there.contains(sequence)).collect()
 }
 
@@ -356,6 +368,7 @@ fn header_before(first: GroupPlace) -> FileHeader {
         last_sequence: first.sequence - 1,
         last_crc: first.previous_crc,
         synced_up_to: first.synced_up_to,
+        span: FileSpan::default(),
     }
 }
 
@@ -450,7 +463,7 @@ fn collect_entries(journal: usize, walk: Walk, said: &mut BTreeMap<PartitionId, 
 /// Applies what the journals say to what the checkpoint knows. Idempotent: what lies at or below the end
 /// already reached is skipped.
 fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> RecoveredLog {
-    said.retain(|said| said.entry.ownership >= record.ownership);
+    said.retain(|said| said.entry.ownership >= record.ownership || planted!(OwnershipIgnored));
     let proves = |gap: &Gap, said: &Said| said.journal == gap.journal && said.sequence > gap.last_unknown;
     let is_open = |gap: &&Gap| gap.ownership >= record.ownership && !said.iter().any(|said| proves(gap, said));
     record.suspended |= gaps.iter().any(|gap| is_open(&gap));

@@ -4,7 +4,7 @@
 //! too, until little is lacking. For that the log is held still: it takes batches, which the journal has, but nobody drains,
 //! compacts or prunes it. The copy gets a log's name when all of it is on stable storage, and is the log's directory from then
 //! on. The invariant: nothing is written for the log between that name and the end of the hold, so that a crash leaves one
-//! directory, or two of which both are whole; which one is newer says `partition.metadata` ([`Contents::moves`]). The old one
+//! directory, or two of which both are whole; which one is newer says `partition.metadata` ([`Label::moves`]). The old one
 //! goes when nobody reads in it any more.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::PartitionId;
-use super::directory::{self, Contents, other_name};
+use super::directory::{self, Label, other_name};
 use super::drain::{self, SharedLog};
 use super::journal::DiskFailure;
 use super::places::Places;
@@ -92,6 +92,7 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If the copy's directory cannot be made.
     pub(crate) async fn begin(means: Means<'a>, log: SharedLog, data_dir: &Path) -> io::Result<Relocation<'a>> {
+        directory::check(means.io, &log).await?;
         let (copy, cuts) = (data_dir.join(copy_name(log.borrow().id)), log.borrow().cut_number());
         match means.io.create_dir(&copy).await {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -127,8 +128,10 @@ impl<'a> Relocation<'a> {
     async fn copy_piece_if_there(&mut self, segment: &Segment) -> io::Result<u64> {
         match self.copy_piece(segment).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if self.log.borrow().has_segment(segment.name()) {
+                if self.log.borrow().misses(segment.name()) {
                     tracing::error!(partition = %self.log.borrow().id, segment = segment.base_offset, "a segment's file is lost, and is not moved");
+                }
+                if self.log.borrow().has_segment(segment.name()) {
                     self.copied.entry(segment.name()).or_default().whole = Some(*segment);
                 } else {
                     self.copied.remove(&segment.name());
@@ -262,10 +265,7 @@ impl<'a> Relocation<'a> {
         for name in outdated_files(io, &log).await? {
             copy_file(io, &old.join(&name), &self.copy.join(&name)).await?;
         }
-        let moves = match Contents::of(io, &old).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-            found => found?.moves,
-        };
+        let moves = Label::of(io, &old).await?.moves;
         directory::identify(io, &self.copy, id, moves + 1).await?;
         let new = self.free_name(&old, id).await?;
         if log.borrow().is_deleted() {

@@ -8,6 +8,7 @@
 
 use std::io;
 
+use super::directory;
 use super::drain::SharedLog;
 use super::partition_log::Log;
 use super::segment::Segment;
@@ -88,6 +89,18 @@ impl Log {
         (start > self.log_start_offset()).then_some(start)
     }
 
+    /// Whether what is in no segment yet began to come longer ago than a segment may last, and that matters: compaction goes
+    /// through segments alone, and to retention it is one part, which each new record makes young again.
+    pub(crate) fn is_late_for_segment(&self, now_s: u32) -> bool {
+        let Some(oldest) = self.tail.from(self.drained_end_offset).next() else { return false };
+        let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
+        let is_overdue = (0..age_ms).contains(&self.config.retention.ms) && self.start_to_be() < oldest.end_offset;
+        age_ms > self.config.segment_ms
+            && (self.is_compacted() || is_overdue)
+            && !self.is_broken()
+            && !self.is_deleted()
+    }
+
     /// What is in no segment yet, and came after `newest_ms`.
     fn undrained_part(&self, newest_ms: i64) -> Option<Part> {
         let chunks = || self.tail.from(self.drained_end_offset);
@@ -135,6 +148,7 @@ pub(crate) async fn learn_ages(io: &Io, log: &SharedLog) -> io::Result<()> {
     if without_age.is_empty() {
         return Ok(());
     }
+    directory::check(io, log).await?;
     let dir = log.borrow().dir().to_owned();
     let (mut ages, mut result) = (Vec::new(), Ok(()));
     for segment in without_age {

@@ -29,9 +29,10 @@ impl Scan {
     /// What it holds on the disk: nobody has it open for writing, or that does not matter.
     pub(crate) async fn open(io: &Io, opened: &OpenSegments, dir: &Path, segment: &Segment) -> io::Result<Scan> {
         let _permit = opened.permit().await;
+        // First, so that the index of a segment that has just gone is not taken for damaged.
+        let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
         let mut runs = segment::load_index(io, dir, segment).await?;
         runs.extend(segment.open_run);
-        let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
         Ok(Scan { file, runs: Rc::new(runs), next: 0, position: 0, size: segment.size, opened: opened.clone() })
     }
 

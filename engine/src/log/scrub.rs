@@ -31,7 +31,7 @@ pub(crate) struct Looked {
 /// # Errors
 /// If the disk fails, or there is a lack of something.
 pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Option<Looked>> {
-    let _permit = opened.permit().await;
+    let _permit = opened.permit_for(io, log).await?;
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
     let segment = disk.segment;
     let (from, end) = (offset.max(segment.base_offset), segment.end_offset);
@@ -39,7 +39,7 @@ pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset
     let (file, runs) = match disk.files(io).await {
         // Retention or compaction was faster; or it is lost.
         Err(error) if DiskFault::is_of_file(&error) => {
-            looked.damaged.extend(log.borrow().has_segment(segment.name()).then_some(from..end));
+            looked.damaged.extend(log.borrow().misses(segment.name()).then_some(from..end));
             return Ok(Some(looked));
         }
         files => files?,

@@ -41,6 +41,13 @@ impl AbortedTransaction {
     /// Stands for the producer where nobody can say any more which transactions were aborted.
     pub(crate) const UNKNOWN: i64 = -1;
 
+    /// Stands for all that were open from `first_offset` on, where the batches before `end_offset` are lost: their markers may
+    /// have been among these.
+    pub(super) fn unknown(first_offset: i64, end_offset: i64) -> AbortedTransaction {
+        let (producer_id, last_offset) = (AbortedTransaction::UNKNOWN, end_offset - 1);
+        AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset: first_offset }
+    }
+
     /// Whether it stands for transactions that are not known any more.
     pub(crate) fn is_unknown(&self) -> bool {
         self.producer_id == AbortedTransaction::UNKNOWN

@@ -14,6 +14,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 
+use super::directory;
 use super::drain::{self, SharedLog};
 use super::journal::{DiskFailure, Journal};
 use super::partition_log::Log;
@@ -138,11 +139,18 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     }
     log.borrow().check_cut(new_end)?;
     assert_eq!(log.borrow().log_end_offset(), end, "nothing is appended to a log that is being cut");
+    if let Some(last) = below.as_ref().and_then(|below| below.0.last).filter(|_| planted!(SegmentsCutEarly)) {
+        let dir = log.borrow().dir().clone();
+        segment::cut_files(means.io, &dir, &last).await?;
+    }
     let id = log.borrow().id;
     let new_end = log.borrow_mut().cut_off(means.journal, at, below);
     means.opened.forget(id);
     tracing::info!(partition = %id, end, new_end, "the log's end was cut off");
-    until(means, || log.borrow().is_cut_durable()).await?;
+    until(means, || log.borrow().is_cut_durable() || planted!(CutCountsBeforeDurable)).await?;
+    if planted!(CutRecycledEarly) {
+        log.borrow_mut().dirty = false;
+    }
     Ok(Cut::Done(new_end))
 }
 
@@ -164,7 +172,7 @@ async fn run_start(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i6
         (log.dir().to_owned(), log.segments.get(index).copied())
     };
     let Some(segment) = segment else { return Ok(at) };
-    let _permit = means.opened.permit().await;
+    let _permit = means.opened.permit_for(means.io, log).await?;
     let mut runs = segment::load_index(means.io, &dir, &segment).await?;
     runs.extend(segment.open_run);
     let run = runs.iter().find(|run| (run.base_offset..run.end_offset).contains(&at));
@@ -285,6 +293,7 @@ async fn producers_at(
 /// # Errors
 /// If the disk fails.
 pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<()> {
+    directory::check(io, log).await?;
     let below = below(io, opened, log, at).await?;
     log.borrow_mut().end_at(below);
     Ok(())

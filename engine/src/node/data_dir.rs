@@ -11,15 +11,14 @@ use std::path::{Path, PathBuf};
 use crate::shard::removal::remove_dir_with_files;
 
 use super::strays::looks_like_partition;
-use super::{NodeConfig, StartError};
+use super::{NodeConfig, StartError, identity};
 use crate::accounts;
 use crate::io::{Io, OpenMode};
 use crate::limits::CHECKPOINT_RESERVE_BYTES;
-use crate::log::PartitionId;
 use crate::log::directory::partition_of_other;
 use crate::log::journal::lock;
 use crate::log::metadata_log::MetadataLog;
-use crate::log::recovery::{self, Recovered, RecoveredLog};
+use crate::log::recovery;
 use crate::log::reserve::Reserve;
 use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
@@ -160,69 +159,6 @@ pub(super) fn refuse_to_empty_metadata(data_dir: &Path, config: &NodeConfig) -> 
     )))
 }
 
-/// Topics without any checkpoint: their newest records were in the journals.
-pub(super) fn refuse_lost_journals(
-    root: &Path,
-    recovered: &Recovered,
-    image: &MetadataImage,
-) -> Result<(), StartError> {
-    if recovered.lacks_checkpoints() && !image.topics.is_empty() {
-        let what = "holds no checkpoint, but there are topics; restore its newest state, or the whole data directory as it \
-                    was at one moment. With --accept-loss those begin anew that have no files yet";
-        return Err(StartError(format!("{} {what}", root.display())));
-    }
-    Ok(())
-}
-
-/// One journal is not there, with all that was in no segment yet.
-pub(super) fn refuse_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
-    let Some(number) = lost else { return Ok(()) };
-    Err(StartError(format!(
-        "@journal/{number} is missing, and with it the newest records of some partitions; restore it, or the whole data directory \
-         as it was at one moment, or start with --accept-loss if they are lost"
-    )))
-}
-
-/// Records of topics that the metadata log has never heard of: it is an older copy. To start with it would give up what the
-/// journals hold of them.
-pub(super) fn refuse_older_metadata(
-    data_dir: &Path,
-    recovered: &Recovered,
-    image: &MetadataImage,
-) -> Result<(), StartError> {
-    let is_unknown = |(id, log): &(&PartitionId, &RecoveredLog)| {
-        let holds_records = !log.pieces.is_empty() || !log.record.segments.is_empty();
-        holds_records && !image.has_partition(id.topic_id, id.partition) && !image.deleted.contains(&id.topic_id)
-    };
-    let unknown = recovered.logs.iter().filter(is_unknown).count();
-    if unknown == 0 || !image.knows_all_deletions() {
-        return Ok(());
-    }
-    Err(StartError(format!(
-        "{} is an older copy: the journals hold records of {unknown} partitions that it does not know; restore the newest \
-         one, or start with --accept-loss if these records may be lost",
-        data_dir.join(METADATA_DIRECTORY).display()
-    )))
-}
-
-/// A data directory that is not given, or in whose place is another disk, while partitions or journals are nowhere else.
-pub(super) fn refuse_missing_directory(
-    missing: &[String],
-    lost: usize,
-    lacks_journals: bool,
-) -> Result<(), StartError> {
-    let Some(first) = missing.first() else { return Ok(()) };
-    if lost == 0 && !lacks_journals {
-        tracing::info!(missing = missing.join(", "), "data directories are no longer used, and nothing is missing");
-        return Ok(());
-    }
-    let what = if lost > 0 { format!("the files of {lost} partitions or more") } else { "a journal".to_owned() };
-    Err(StartError(format!(
-        "the data directory {first} is not given, or there is another disk in its place, and {what} are nowhere else; give it \
-         with a --data-dir of its own, or start with --accept-loss if what it held is lost"
-    )))
-}
-
 /// A data directory that was not there when the broker started last, or is put back from an older copy: what it has of partitions
 /// has gone on elsewhere, or in the journals. One that holds nothing can be used again.
 pub(super) async fn refuse_older_directories(io: &Io, older: &[PathBuf]) -> Result<(), StartError> {
@@ -249,7 +185,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
     make_dir(io, data_dir)
         .await
         .map_err(StartError::io(format!("the data directory {} cannot be made", data_dir.display())))?;
-    let path = data_dir.join("@lock");
+    let path = data_dir.join(identity::NAME);
     let file = io.open(&path, OpenMode::Create).await.map_err(|error| {
         let why = match error.kind() {
             io::ErrorKind::NotADirectory => "--data-dir must name a directory",

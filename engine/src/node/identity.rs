@@ -10,8 +10,10 @@ use bytes::{Buf, BufMut, BytesMut};
 
 use super::StartError;
 use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::{File, Io};
+use crate::io::{File, Io, OpenMode};
 
+/// The file's name.
+pub(super) const NAME: &str = "@lock";
 /// "CLDD": the identity of a data directory.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
 /// The format of everything in the directory. Magic, CRC and version stay where they are in every one. 2: journals say where
@@ -54,6 +56,12 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
     }
 }
 
+/// The node whose the directory is; `None` if it does not say.
+pub(super) async fn node_of(io: &Io, data_dir: &Path) -> Option<i32> {
+    let file = io.open(&data_dir.join(NAME), OpenMode::Read).await.ok()?;
+    parse(&file.read_at(0, BLOCK).await.ok()?).map(|(_, node_id)| node_id)
+}
+
 fn encode(version: u16, node_id: i32) -> Buffer {
     let mut block = BytesMut::with_capacity(BLOCK);
     block.put_u32_le(MAGIC);
@@ -82,7 +90,6 @@ fn parse(block: &[u8]) -> Option<(u16, i32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::OpenMode;
     use crate::io::sim::{Faults, World};
 
     async fn claim(io: Io, node_id: i32) -> Result<(), String> {

@@ -5,6 +5,7 @@
 //!
 //! No record depends on it: where it cannot be read or written the start goes on without, and says so.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,8 @@ const JOURNALS: &str = "corelog.journals";
 const STARTS: &str = "corelog.starts";
 /// That of the last start of which every directory had noted that it was part.
 const WHOLE_STARTS: &str = "corelog.starts.whole";
+/// That of whether a start with several directories has begun and has not taken over all journals yet.
+const IS_STARTING: &str = "corelog.starting";
 /// Begins the last line, the CRC-32C of all before it: what says another cluster's name must not be a flipped bit.
 const SUM: &str = "corelog.crc32c=";
 
@@ -41,6 +44,8 @@ struct MetaProperties {
     starts: u64,
     /// See [`WHOLE_STARTS`].
     whole_starts: u64,
+    /// See [`IS_STARTING`].
+    is_starting: bool,
 }
 
 impl MetaProperties {
@@ -61,13 +66,26 @@ impl MetaProperties {
             journals: number(JOURNALS) as usize,
             starts: number(STARTS),
             whole_starts: number(WHOLE_STARTS),
+            is_starting: value(IS_STARTING).is_some(),
         })
     }
 
     fn text(&self) -> String {
-        let MetaProperties { cluster_id, node_id, directory_id, directories, journals, starts, whole_starts } = self;
+        let MetaProperties {
+            cluster_id,
+            node_id,
+            directory_id,
+            directories,
+            journals,
+            starts,
+            whole_starts,
+            is_starting,
+        } = self;
         let mut text = format!("version=1\ncluster.id={cluster_id}\nnode.id={node_id}\ndirectory.id={directory_id}\n");
         text.push_str(&format!("{JOURNALS}={journals}\n{STARTS}={starts}\n{WHOLE_STARTS}={whole_starts}\n"));
+        if *is_starting {
+            text.push_str(&format!("{IS_STARTING}=true\n"));
+        }
         directories.iter().for_each(|(id, path)| text.push_str(&format!("{DIRECTORY}{id}={path}\n")));
         let sum = crc32c::crc32c(text.as_bytes());
         format!("{text}{SUM}{sum:08x}\n")
@@ -117,7 +135,9 @@ impl Directories {
         let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
         let ids: Vec<Uuid> =
             said.iter().map(|said| said.as_ref().map_or_else(new_id, |said| said.directory_id)).collect();
-        let journals = said.iter().flatten().map(|said| said.journals).min().unwrap_or(0);
+        // One that was away may know of fewer; of those of the last start some may not have noted yet that there are fewer.
+        let newest = said.iter().flatten().max_by_key(|said| (said.starts, Reverse(said.journals)));
+        let journals = newest.map_or(0, |said| said.journals);
         let known = said.iter().flatten().flat_map(|said| &said.directories);
         let missing: BTreeMap<&Uuid, &String> = known.filter(|(id, _)| !ids.contains(id)).collect();
         let missing = missing.into_values().cloned().collect();
@@ -139,8 +159,21 @@ impl Directories {
             journals,
             starts,
             whole_starts,
+            is_starting: data_dirs.len() > 1,
         });
         Ok(Directories { wanted: wanted.collect(), said, missing, older, journals })
+    }
+
+    /// Whether one is left out after a start that was cut off: any journal may be the only one that knows a log then. One that is
+    /// given may be missing by its id alone, for that start may not have come to write it.
+    pub(super) fn is_left_out_too_early(&self) -> bool {
+        let is_given = |path: &String| self.wanted[0].directories.values().any(|given| given == path);
+        self.said.iter().flatten().any(|said| said.is_starting) && !self.missing.iter().all(is_given)
+    }
+
+    /// The files of those that do not say whose they are.
+    pub(super) fn unsaid(&self, data_dirs: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+        data_dirs.iter().zip(&self.said).filter(|(_, said)| said.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
     /// Has each say what is true now, and that it is part of this start.
@@ -165,9 +198,9 @@ impl Directories {
         self.said.iter().flatten().eq(&self.wanted)
     }
 
-    /// There are so many journals now; whether all say so, and those beyond may go.
+    /// So many journals have taken over all that there was; whether all say so, and those beyond may go.
     pub(super) async fn count_journals(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
-        self.wanted.iter_mut().for_each(|wanted| wanted.journals = journals);
+        self.wanted.iter_mut().for_each(|wanted| (wanted.journals, wanted.is_starting) = (journals, false));
         self.write(io, data_dirs).await
     }
 }

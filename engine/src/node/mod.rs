@@ -9,6 +9,7 @@ pub mod coordinators;
 pub(crate) mod core;
 mod data_dir;
 mod identity;
+pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
 pub mod share_groups;

@@ -14,10 +14,10 @@ use crate::shard::message::owner;
 
 use super::core::{Core, Message, StartOf};
 use super::data_dir::{
-    GONE, claim, find_metadata, journals_dir, make_dir, make_room_for_metadata, quarantine_dir, refuse_lost_journal,
-    refuse_lost_journals, refuse_missing_directory, refuse_older_directories, refuse_older_metadata,
-    refuse_to_empty_metadata, remove_gone_journals, warn_of_partitions,
+    GONE, claim, find_metadata, journals_dir, make_dir, make_room_for_metadata, quarantine_dir,
+    refuse_older_directories, refuse_to_empty_metadata, remove_gone_journals, warn_of_partitions,
 };
+use super::losses::Losses;
 use super::meta_properties::Directories;
 use super::strays::{Places, Survey};
 use super::{StartError, identity};
@@ -81,25 +81,14 @@ impl Core {
             millis = io.now().since(started).as_millis() as u64,
             "journals are read"
         );
-        if !config.accept_loss {
-            refuse_lost_journals(&journals_dir(data_dir), &recovered, &image)?;
-            refuse_older_metadata(data_dir, &recovered, &image)?;
-        }
-        // As many as the broker had cores when it registered last. An older build did not count them, and may have removed some
-        // since they were counted.
-        let registered = image.brokers.get(&config.node_id).map_or(0, |broker| broker.shards as usize);
-        let is_there =
-            |number| recovered.journals.iter().any(|journal| journal.number == number && !journal.is_empty());
-        let lost_journal = (0..directories.journals.min(registered)).find(|number| !is_there(*number));
-        let lacks_journals = lost_journal.is_some() || directories.journals == 0 && !(0..registered).all(is_there);
         let cannot_look = "the data directories cannot be looked through";
         let survey = Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
+        let losses = Losses::of(data_dir, config.node_id, &directories, &survey);
         if !config.accept_loss {
-            refuse_missing_directory(&directories.missing, survey.lost(), lacks_journals)?;
-            refuse_lost_journal(lost_journal)?;
+            losses.refusal?;
         }
-        let places =
-            survey.remove_strays(lacks_journals && !config.accept_loss).await.map_err(StartError::io(cannot_look))?;
+        let lacks_journals = losses.lacks_journals && !config.accept_loss;
+        let places = survey.remove_strays(lacks_journals).await.map_err(StartError::io(cannot_look))?;
         directories.note_start(io, data_dirs).await;
         self.hand_out(recovered, &image, &places, directories).await?;
         // Held for as long as the process lives.

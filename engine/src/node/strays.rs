@@ -5,7 +5,6 @@
 //! without records. That the log does not know a topic proves nothing: it may be an older copy. Whatever cannot be told or
 //! removed stays, the operator is told, and the start goes on.
 
-use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,10 +12,10 @@ use std::path::{Path, PathBuf};
 use crate::io::Io;
 use crate::io::fault::despite_lacks;
 use crate::log::PartitionId;
-use crate::log::directory::{self, Contents, other_name, partition_of_other};
+use crate::log::directory::{self, Contents, Label, other_name, partition_of_other};
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::log::relocation::partition_of_copy;
-use crate::log::segment::Segment;
+use crate::log::segment::{Segment, SegmentName};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::Uuid;
 use crate::shard::data_dirs::Found;
@@ -49,6 +48,13 @@ enum Fate {
     LacksJournal(PartitionId),
 }
 
+/// One of two directories of a partition. The newer has more of its segments, and else has been moved more often.
+struct Rival {
+    /// Those that are known, and there. Each has all of them, unless somebody has meddled.
+    segments: BTreeSet<SegmentName>,
+    moves: u32,
+}
+
 /// What a start found out about directories.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Places {
@@ -76,8 +82,10 @@ impl Places {
 pub(super) struct Survey<'a> {
     io: &'a Io,
     data_dirs: &'a [PathBuf],
-    recovered: &'a Recovered,
-    image: &'a MetadataImage,
+    /// What the journals say.
+    pub recovered: &'a Recovered,
+    /// What the metadata log says.
+    pub image: &'a MetadataImage,
     /// Of each, its directories.
     entries: Vec<Vec<String>>,
     /// Names of directories, in order, whose files a checkpoint or the journal knows.
@@ -123,7 +131,13 @@ impl<'a> Survey<'a> {
     /// If no journal knows of what a directory holds and `lacks_journals`, which can be restored then; or if two directories both
     /// could be a partition's.
     pub(super) async fn remove_strays(&self, lacks_journals: bool) -> io::Result<Places> {
-        let mut places = Places::default();
+        let (mut places, lost) = (Places::default(), self.lost());
+        if lost > 0 {
+            tracing::error!(
+                partitions = lost,
+                "directories of partitions are missing; `corelog log verify` names them"
+            );
+        }
         for (number, directories) in self.entries.iter().enumerate() {
             for directory in directories {
                 match self.known(directory) {
@@ -174,8 +188,7 @@ impl<'a> Survey<'a> {
             Err(error) => {
                 tracing::warn!("{} cannot be looked into: {error}", dir.display());
                 // By its name it may be a partition's, which must not begin anew on another disk.
-                let unknown =
-                    Contents { topic_id: None, moves: 0, has_records: false, has_foreign: true, is_empty: false };
+                let unknown = Contents { has_foreign: true, ..Contents::default() };
                 return match owner_of(directory, &unknown, self.recovered, self.image) {
                     Owner::Known(id) => self.note(places, id, number, directory).await,
                     Owner::Gone(_) | Owner::Unsaid => Ok(()),
@@ -188,14 +201,13 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// Of two directories of a partition the greater is the newer: it lacks fewer of the segments that are known, of which none
-    /// should lack any, and its log has been moved more often. `None` for that of another topic of the same name.
-    async fn age(&self, id: PartitionId, dir: &Path) -> io::Result<Option<(Reverse<usize>, u32)>> {
-        let look = async || Ok((self.io.read_dir(dir).await?, Contents::of(self.io, dir).await?));
-        let (entries, contents) = despite_lacks(self.io, "the look at a partition's directory", look).await?;
-        let is_lacking = |segment: &Segment| {
+    /// What one of two directories of a partition holds; `None` if it is another partition's.
+    async fn rival(&self, id: PartitionId, dir: &Path) -> io::Result<Option<Rival>> {
+        let look = async || Ok((self.io.read_dir(dir).await?, Label::of(self.io, dir).await?));
+        let (entries, label) = despite_lacks(self.io, "the look at a partition's directory", look).await?;
+        let is_there = |segment: &Segment| {
             let path = segment.log_path(dir);
-            !entries.iter().any(|entry| path.file_name().is_some_and(|name| name == entry.name.as_str()))
+            entries.iter().any(|entry| path.file_name().is_some_and(|name| name == entry.name.as_str()))
         };
         let log = self.recovered.logs.get(&id);
         let of_checkpoint = log.into_iter().flat_map(|log| log.record.segments.iter().copied());
@@ -203,8 +215,8 @@ impl<'a> Survey<'a> {
             Piece::Extent(_, extent) => Some(Segment::new(extent.segment)),
             _ => None,
         });
-        let lacking = of_checkpoint.chain(of_journal).filter(is_lacking).count();
-        Ok((!contents.is_of_another(id)).then_some((Reverse(lacking), contents.moves)))
+        let segments = of_checkpoint.chain(of_journal).filter(is_there).map(|segment| segment.name()).collect();
+        Ok((!label.is_of_another(id)).then_some(Rival { segments, moves: label.moves }))
     }
 
     /// The partition's directory is there. A crash may have left the one that it was moved away from; what is in its usual one
@@ -222,26 +234,34 @@ impl<'a> Survey<'a> {
             return Ok(());
         }
         let path = |found: Found| self.data_dirs[found.data_dir].join(directory);
-        let ages = [self.age(id, &path(before)).await?, self.age(id, &path(found)).await?];
-        let order = ages[0].cmp(&ages[1]);
-        let (newer, older) = match if planted!(OlderDirectoryWins) { order.reverse() } else { order } {
-            Ordering::Greater => (before, found),
-            Ordering::Less => (found, before),
-            // The partition's own may be on a third disk.
-            Ordering::Equal if ages[0].is_none() => (before, found),
-            Ordering::Equal => {
-                let (one, other) = (path(before), path(found));
-                let what = "both say that they are the newest directory of their partition; move the wrong one away";
-                return Err(io::Error::new(
-                    io::ErrorKind::AlreadyExists,
-                    format!("{} and {} {what}", one.display(), other.display()),
-                ));
-            }
-        };
+        let mut rivals = [(before, self.rival(id, &path(before)).await?), (found, self.rival(id, &path(found)).await?)];
+        let age = |(_, rival): &(Found, Option<Rival>)| rival.as_ref().map(|rival| (rival.segments.len(), rival.moves));
+        // Of two that are other partitions' the first stays in its place: the partition's own may be on a third disk.
+        if age(&rivals[0]).is_some() && age(&rivals[0]) == age(&rivals[1]) {
+            let (one, other) = (path(before), path(found));
+            let what = "both say that they are the newest directory of their partition; move the files of one into the other, \
+                        or the wrong one away";
+            return Err(io::Error::new(
+                io::ErrorKind::AlreadyExists,
+                format!("{} and {} {what}", one.display(), other.display()),
+            ));
+        }
+        if (age(&rivals[0]) < age(&rivals[1])) != planted!(OlderDirectoryWins) {
+            rivals.reverse();
+        }
+        let [(newer, of_newer), (older, of_older)] = rivals;
         places.found.insert(id, newer);
         let left = path(older);
-        if ages.contains(&None) {
-            tracing::warn!("{} is of another topic of that name: it is left alone", left.display());
+        let Some((of_newer, of_older)) = of_newer.zip(of_older) else {
+            tracing::warn!("{} is of another partition than its name says: it is left alone", left.display());
+            return Ok(());
+        };
+        if !of_older.segments.is_subset(&of_newer.segments) {
+            tracing::error!(
+                "{} has segments that {} lacks, from which the partition is served; stop the broker and move them there",
+                left.display(),
+                path(newer).display()
+            );
             return Ok(());
         }
         tracing::info!("removing {}, from which the partition was moved away", left.display());
@@ -264,13 +284,23 @@ async fn fate(io: &Io, dir: &Path, name: &str, recovered: &Recovered, image: &Me
         return Ok(Fate::Stays);
     }
     let contents = Contents::of(io, dir).await?;
+    let is_named_after =
+        |id: PartitionId| name == other_name(id) || usual_name(image, id).is_some_and(|usual| usual == name);
     Ok(match owner_of(name, &contents, recovered, image) {
-        Owner::Known(id) if contents.has_records && !recovered.logs.contains_key(&id) => Fate::LacksJournal(id),
+        Owner::Known(id) if !is_named_after(id) || contents.label.is_of_another(id) => {
+            Fate::StaysFor("its partition.metadata names a partition whose directory has another name".to_owned())
+        }
+        Owner::Known(id) if contents.has_records && !recovered.knows_segments_of(id) => Fate::LacksJournal(id),
         Owner::Known(id) => Fate::IsOf(id),
         // Only a deletion gives such a name.
         Owner::Gone(_) if deleted_topic(name).is_some() => Fate::GoesOn,
         Owner::Gone(topic_id) if !image.deleted.contains(&topic_id) => {
             Fate::StaysFor(format!("the metadata log knows neither its topic {topic_id} nor of a deletion of it"))
+        }
+        Owner::Gone(_)
+            if contents.label.partition.zip(partition_of(name)).is_some_and(|(said, named)| said != named) =>
+        {
+            Fate::StaysFor("a deleted partition's, under a name that somebody else has given it".to_owned())
         }
         _ if contents.has_foreign => Fate::StaysFor("holds what no partition's log has put there".to_owned()),
         Owner::Gone(topic_id) => Fate::Goes(format!("its topic {topic_id} has been deleted")),
@@ -294,13 +324,17 @@ fn names_with_files(
     let has_files = |log: &&RecoveredLog| !log.record.segments.is_empty() || log.pieces.iter().any(is_extent);
     let name = |id: PartitionId| match others.contains(&id) {
         true => Some(other_name(id)),
-        false => Some(format!("{}-{}", image.topics.get(&id.topic_id)?.name, id.partition)),
+        false => usual_name(image, id),
     };
     let ids = recovered.logs.values().filter(has_files).map(|log| log.record.id);
     let known = ids.filter(|id| image.has_partition(id.topic_id, id.partition));
     let mut names: Vec<(String, PartitionId)> = known.filter_map(|id| Some((name(id)?, id))).collect();
     names.sort_unstable();
     names
+}
+
+fn usual_name(image: &MetadataImage, id: PartitionId) -> Option<String> {
+    Some(format!("{}-{}", image.topics.get(&id.topic_id)?.name, id.partition))
 }
 
 fn lost_journal(dir: &Path) -> io::Error {
@@ -313,7 +347,7 @@ fn owner_of(name: &str, contents: &Contents, recovered: &Recovered, image: &Meta
     let other = partition_of_other(name);
     let Some(partition) = other.map(|id| id.partition).or_else(|| partition_of(name)) else { return Owner::Unsaid };
     // Of what was being removed the file that says it may be gone.
-    let said = other.map(|id| id.topic_id).or_else(|| deleted_topic(name)).or(contents.topic_id);
+    let said = other.map(|id| id.topic_id).or_else(|| deleted_topic(name)).or(contents.label.topic_id);
     let Some(topic_id) = said else {
         // The first drain was cut off before it had said. What it drained is in the journal still: records that none knows
         // are of an older topic of that name.

@@ -109,7 +109,8 @@ impl Core {
         Err(match space.is_ok_and(|space| space.files_available == 0) {
             true => error.or("the filesystem takes no more files (df -i): remove some"),
             false => error.or(
-                "free some room; a start with the same --cores, --journal and order of --data-dir as the last one needs none",
+                "free some room; a start with the same --cores, --journal and order of --data-dir as the last one needs none, \
+                 but for batches of more than a sixteenth of a core's journal",
             ),
         })
     }
@@ -191,7 +192,7 @@ impl Core {
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, in_force) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.of(&topic.configs))));
             shard.add(topic, &in_force, log, home);
-            found.push((id, recovered.pieces));
+            found.push((id, if planted!(TakenOverWithoutCopy) { Vec::new() } else { recovered.pieces }));
         }
         // Producers in the journal are newer than those of any checkpoint.
         for (id, pieces) in found {

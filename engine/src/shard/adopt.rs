@@ -11,7 +11,7 @@ use crate::shard::Shard;
 use crate::log::checkpoint::Checkpoint;
 use crate::log::group::Entry;
 use crate::log::recovery::{self, Piece};
-use crate::log::{Log, PartitionId, truncation};
+use crate::log::{Log, PartitionId, directory, truncation};
 use crate::metadata::MetadataImage;
 use crate::metadata::configs::in_force::TopicConfigs;
 use crate::record::batch::batches;
@@ -26,6 +26,8 @@ impl Shard {
                 Piece::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
                 Piece::Extent(entry, extent) => {
                     let log = self.partitions.borrow().get(&id).expect("an adopted log has its partition").log.clone();
+                    // In another's directory they would be taken for lost, for good.
+                    directory::check(&self.io, &log).await?;
                     let dir = log.borrow().dir().clone();
                     match extent.read(&self.io, &dir, id).await? {
                         Some(bytes) => {

@@ -52,27 +52,15 @@ impl Shard {
             let Some((log, plan)) = self.plan_pass(id).filter(|_| !self.is_over()) else { continue };
             has_passed = true;
             if let Err(error) = self.compact(&log, plan).await {
-                if !log.borrow().is_deleted() && !self.is_over() {
-                    tracing::error!(partition = %id, "it cannot be compacted ({error}); it is tried again later");
+                if log.borrow().calls_pass_off() || self.is_over() {
+                    continue;
                 }
+                tracing::error!(partition = %id, "it cannot be compacted ({error}); it is tried again later");
                 let retry = if DiskFault::lack(&error).is_some() { RETRY_AFTER_LACK } else { RETRY };
                 uncleanable.insert(id, self.io.now() + retry);
             }
         }
         has_passed
-    }
-
-    /// Compaction goes through segments alone: what a log has had in none for longer than a segment may last goes into one.
-    async fn drain_late(self: &Rc<Shard>) {
-        let now_s = self.io.wall_clock_s();
-        let is_late = |log: &SharedLog| log.borrow().is_late_for_compaction(now_s);
-        let late: Vec<SharedLog> = self.watched.busy().into_iter().filter(is_late).collect();
-        if !late.is_empty() && !self.gate.disk_full.get() {
-            let result = self.drain_all(late).await;
-            // A stop may wait for it, when housekeeping has ended.
-            self.drained.ring();
-            self.judge("a write to a segment", result).await;
-        }
     }
 
     /// Waits until the time that a config says is over, counted from `since`: also if it is made shorter meanwhile.
@@ -125,7 +113,7 @@ impl Shard {
                 most_bytes_per_second: rate.unwrap_or(f64::MAX) / self.shards as f64,
                 journal_bytes: self.journal.written_bytes(),
                 dirtied_bytes: self.dirtied_bytes.get(),
-                is_called_off: self.is_over() || log.borrow().is_deleted(),
+                is_called_off: self.is_over() || log.borrow().calls_pass_off(),
             }
         };
         let most_bytes = self.accounts.limit(Memory::Compaction);
@@ -137,7 +125,6 @@ impl Shard {
             most_key_bytes: most_key_bytes.min(most_bytes / 5 * 3),
             // It is in memory as it was and as it will be.
             most_batch_bytes: (most_bytes / 5).clamp(LEAST_CLEANED_BATCH_BYTES, MOST_CLEANED_BATCH_BYTES),
-            shards: self.shards,
             traffic: &traffic,
             now_ms: self.steady_clock.last_ms(&self.io).ok_or_else(|| io::Error::other("the clock has jumped"))?,
         };

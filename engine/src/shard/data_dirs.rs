@@ -155,6 +155,18 @@ impl DataDirs {
         self.home(roomiest.expect("there is a data directory"))
     }
 
+    /// Where a partition of that size goes whose disk is to be emptied: as a new one, unless it might not fit there. Its bytes
+    /// count as taken until the next look.
+    pub(super) fn roomiest_for(&self, bytes: u64) -> Home {
+        let free = |number: &usize| self.all[*number].free_bytes.get();
+        let mut home = self.roomiest();
+        if free(&home.number) < bytes + full_below(u64::MAX) {
+            home = self.home((0..self.lasting).max_by_key(free).expect("there is a data directory"));
+        }
+        home.dir.free_bytes.update(|free| free.saturating_sub(bytes));
+        home
+    }
+
     /// Whether a partition of that size fits there, and nothing has to go for it.
     ///
     /// # Errors
@@ -228,5 +240,13 @@ mod tests {
         assert_eq!(spread(1).0.iter().sum::<usize>(), 1, "those that are gone do not count");
         dirs.all.iter().zip([4, 1, 0]).for_each(|(dir, free)| dir.free_bytes.set(free * 1_000));
         assert_eq!(spread(10), ([8, 2, 0], 0));
+    }
+
+    #[test]
+    fn a_partition_whose_disk_is_emptied_goes_where_it_fits() {
+        let dirs = DataDirs::new(&["/a".into(), "/b".into(), "/to-be-emptied".into()], 2, 0);
+        dirs.all.iter().zip([30, 13]).for_each(|(dir, free)| dir.free_bytes.set(free << 30));
+        let _crowd: Vec<Home> = (0..9).map(|_| dirs.home(0)).collect();
+        assert_eq!([16, 10, 10].map(|size| dirs.roomiest_for(size << 30).number()), [0, 1, 0]);
     }
 }

@@ -371,6 +371,19 @@ impl Shard {
         self.judge("a write to a segment", result).await;
     }
 
+    /// What a log has had in none for longer than a segment may last goes into one, for compaction and retention.
+    pub(super) async fn drain_late(self: &Rc<Shard>) {
+        let now_s = self.io.wall_clock_s();
+        let is_late = |log: &SharedLog| log.borrow().is_late_for_segment(now_s);
+        let late: Vec<SharedLog> = self.watched.busy().into_iter().filter(is_late).collect();
+        if !late.is_empty() && !self.gate.disk_full.get() {
+            let result = self.drain_all(late).await;
+            // A stop may wait for it, when housekeeping has ended.
+            self.drained.ring();
+            self.judge("a write to a segment", result).await;
+        }
+    }
+
     /// Drains the largest logs when too much memory is taken by what is in no segment yet.
     async fn drain_for_memory(self: &Rc<Shard>) {
         if self.tails.undrained.waiting() <= self.tails.most_undrained / 2 {

@@ -4,6 +4,7 @@
 //! which its copy grows: a start that finds one begins the move again. How a log moves, [`crate::log::relocation`] says.
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -93,6 +94,8 @@ impl Shard {
         }
         if let Some(before) = known {
             self.moves.wishes.borrow_mut().remove(&id);
+            // A start would go on with the move for as long as its copy is there.
+            self.moves.bell.ring();
             let copy = self.data_dirs.path(before).join(copy_name(id));
             if self.moves.copying.get() != Some((id, before)) {
                 remove_copy(&self.io, &copy).await.map_err(failed)?;
@@ -123,13 +126,18 @@ impl Shard {
                 tracing::warn!(partition = %id, "a copy that is not needed any more could not be removed: {error}");
             }
         }
-        let are_left: Vec<PartitionId> = {
+        let mut are_left: Vec<(u64, PartitionId)> = {
             let partitions = self.partitions.borrow();
             let is_to_go = |partition: &Partition| !self.data_dirs.lasts(partition.home().number());
-            partitions.iter().filter(|(_, partition)| is_to_go(partition)).map(|(id, _)| *id).collect()
+            partitions
+                .iter()
+                .filter(|(_, partition)| is_to_go(partition))
+                .map(|(id, partition)| (partition.log.borrow().size_bytes(), *id))
+                .collect()
         };
+        are_left.sort_unstable_by_key(|(bytes, id)| (Reverse(*bytes), *id));
         // Each counts where it will be until all have their places.
-        let homes: Vec<_> = are_left.into_iter().map(|id| (id, self.data_dirs.roomiest())).collect();
+        let homes: Vec<_> = are_left.into_iter().map(|(bytes, id)| (id, self.data_dirs.roomiest_for(bytes))).collect();
         for (id, home) in &homes {
             let is_on_its_way = self.moves.wishes.borrow().contains_key(id);
             if !is_on_its_way {
@@ -191,8 +199,8 @@ impl Shard {
         // It would need room that others have, or that old records would have to make.
         let is_given_up = DiskFault::lack(&error) == Some(Lack::Space);
         if is_given_up {
-            tracing::error!(partition = %id, "it stays where it is: {error}");
-            wishes.remove(&id);
+            let to = wishes.remove(&id).map(|wish| self.data_dirs.path(wish.to).display());
+            tracing::error!(partition = %id, "it stays where it is, for {} has too little room: {error}", to.expect("it is wanted"));
         } else if let Some(wish) = wishes.get_mut(&id) {
             tracing::error!(partition = %id, "it could not be moved yet, which is tried again: {error}");
             wish.due = self.io.now() + RETRY;
@@ -207,7 +215,7 @@ impl Shard {
         let size = log.borrow().size_bytes();
         self.data_dirs.check_room(&self.io, to, size, self.max_disk).await?;
         for tries in 0.. {
-            self.copy_most(&mut relocation, log, id, number).await?;
+            self.copy_most(&mut relocation, log, id, (number, to)).await?;
             if self.is_over() {
                 return Ok(());
             }
@@ -240,7 +248,7 @@ impl Shard {
         relocation: &mut Relocation<'_>,
         log: &SharedLog,
         id: PartitionId,
-        number: u64,
+        (number, to): (u64, usize),
     ) -> io::Result<()> {
         let (began, mut bytes, mut waits) = (self.io.now(), 0, 0);
         while !self.is_over() {
@@ -260,6 +268,9 @@ impl Shard {
             if let Some(wish) = self.moves.wishes.borrow_mut().get_mut(&id) {
                 (wish.copied_bytes, wish.copied_end) = relocation.copied();
             }
+            // Producers and other cores' moves fill that disk too.
+            let lacking = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
+            self.data_dirs.check_room(&self.io, to, lacking, self.max_disk).await?;
             bytes += copied;
             self.keep_to_move_rate(began, bytes).await;
         }
@@ -276,7 +287,7 @@ impl Shard {
         let wait = due.saturating_sub(self.io.now().since(began)).min(RETRY);
         match wait.is_zero() {
             true => self.io.yield_now().await,
-            false => self.io.sleep(wait).await,
+            false => or(self.io.sleep(wait), self.moves.bell.rung_since(self.moves.bell.rings())).await,
         }
     }
 
@@ -291,7 +302,7 @@ impl Shard {
         let data_dir = dir.parent().expect("a partition's directory is in a data directory");
         let removed = async {
             // A log without segments has not looked yet whether its name is free.
-            let is_of_another = Contents::of(&self.io, &dir).await?.is_of_another(id);
+            let is_of_another = Contents::of(&self.io, &dir).await?.label.is_of_another(id);
             if is_of_another { Ok(()) } else { remove_partition_dir(&self.io, data_dir, &dir).await }
         };
         match removed.await {

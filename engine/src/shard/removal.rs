@@ -17,7 +17,7 @@ use crate::io::Io;
 use crate::io::fault::{DiskFault, Lack, despite_lacks};
 use crate::io::local::Bell;
 use crate::log::PartitionId;
-use crate::log::directory::{self, Contents};
+use crate::log::directory;
 use crate::log::drain::SharedLog;
 
 use super::Shard;
@@ -64,7 +64,10 @@ impl Shard {
             self.opened.forget(id);
             self.removal.removed.borrow_mut().push(id);
             self.removal.has_gone.set(true);
-            let Some(dir) = self.own_dir(id, &log).await else { continue };
+            if !self.despite_lacks(async || directory::is_logs_own(&self.io, &log).await).await? {
+                continue;
+            }
+            let dir = log.borrow().dir().to_path_buf();
             let renamed = dir.with_file_name(format!("{id}-delete"));
             match self.despite_lacks(async || set_aside(&self.io, &dir, &renamed).await).await {
                 Ok(is_there) => {
@@ -88,14 +91,6 @@ impl Shard {
             self.removal.bell.ring();
         }
         Ok(())
-    }
-
-    /// The directory that a log has made. Its name may be somebody else's as long as nothing has reached a segment.
-    async fn own_dir(&self, id: PartitionId, log: &SharedLog) -> Option<PathBuf> {
-        let (dir, has_segments) = (log.borrow().dir().to_path_buf(), !log.borrow().segments().is_empty());
-        let is_own =
-            has_segments || Contents::of(&self.io, &dir).await.is_ok_and(|found| found.topic_id == Some(id.topic_id));
-        is_own.then_some(dir)
     }
 
     /// Nobody finds the partition any more, and who waits for it is told.

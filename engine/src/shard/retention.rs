@@ -5,8 +5,8 @@
 //! journal that the log begins later; housekeeping does the rest.
 //!
 //! A clock that is wrong must not delete what is young: nothing is too old before the wall clock has gone on evenly for as
-//! long as from one look to the next. If a start finds it far ahead of when it was right last, it may have been set wrong meanwhile:
-//! then it has to go on for an hour, in which somebody can set it right.
+//! long as from one look to the next. If a start finds it behind when it was right last, or far ahead, it may have been set wrong
+//! meanwhile: then it has to go on for an hour, in which somebody can set it right.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,6 +21,8 @@ use crate::log::retention;
 const JUMP_MS: u64 = 60_000;
 /// One that is further ahead than this of when it was right last, at a start, is doubted.
 const LONG_AWAY_S: u32 = 86_400;
+/// It need not go on evenly for longer than this, however seldom retention looks: compaction waits for it too.
+const LONGEST_STEADY: Duration = Duration::from_mins(5);
 /// One that was doubted at the start is taken for right after this.
 const RIGHT_AFTER: Duration = Duration::from_hours(1);
 
@@ -49,11 +51,13 @@ impl SteadyClock {
         let now_s = seconds(io.wall_clock_ms());
         let right_s = if right_s == 0 { now_s } else { right_s };
         let away_s = now_s.saturating_sub(right_s);
-        let is_doubted = away_s > LONG_AWAY_S;
+        let behind_s = right_s.saturating_sub(now_s);
+        let is_doubted = away_s > LONG_AWAY_S || u64::from(behind_s) * 1000 > JUMP_MS;
         if is_doubted && io.core() == 0 {
             tracing::warn!(
                 away_hours = away_s / 3600,
-                "the broker was away for long, or the clock is wrong: records are not judged by their age for an hour"
+                behind_s,
+                "the broker was away for long, or the clock is or was wrong: records are not judged by their age for an hour"
             );
         }
         SteadyClock { is_doubted: Cell::new(is_doubted), right_s: Cell::new(right_s), ..SteadyClock::default() }
@@ -129,13 +133,14 @@ impl Shard {
         let interval_ms = self.image().broker_values(&self.settings).number("log.retention.check.interval.ms");
         let interval = Duration::from_millis(interval_ms.max(1) as u64);
         let pace = Pace::new(&self.io);
-        self.steady_clock.now_ms(&self.io, interval);
+        let steady_for = interval.min(LONGEST_STEADY);
+        self.steady_clock.now_ms(&self.io, steady_for);
         loop {
             self.io.sleep(interval).await;
             if self.is_over() {
                 return;
             }
-            let now_ms = self.steady_clock.now_ms(&self.io, interval);
+            let now_ms = self.steady_clock.now_ms(&self.io, steady_for);
             let behind_s = self.steady_clock.take_behind_s();
             let all = logs(&self.partitions.borrow());
             for log in all {
@@ -147,6 +152,9 @@ impl Shard {
                 // No checkpoint may come before the log is noted as changed.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_ages(since_s, by_s));
                 self.give_up_old(&log, now_ms);
+            }
+            if now_ms.is_some() && !self.is_over() {
+                self.drain_late().await;
             }
         }
     }

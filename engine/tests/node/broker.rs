@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic, TopicName};
 use engine::io::sim::{CrashKind, NodeId, World};
 use engine::node::{Core, NodeConfig};
 use engine::protocol::ErrorCode;
@@ -42,6 +42,21 @@ impl Broker {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned()))).collect();
         let topic = NewTopic { name: "t".into(), partitions, replication_factor: 1, configs, ..NewTopic::default() };
         self.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
+    }
+
+    /// Changes a config of the topic.
+    pub(crate) fn set_topic_config(&self, name: &str, value: &str) {
+        let change = ConfigChange { name: name.into(), operation: 0, value: Some(value.into()) };
+        let resources = vec![(ConfigResource::Topic("t".into()), vec![change])];
+        self.control(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false });
+    }
+
+    /// Deletes the topic.
+    pub(crate) fn delete_topic(&self) {
+        self.control(ControllerRequest::DeleteTopics(vec![TopicName {
+            name: Some("t".into()),
+            ..TopicName::default()
+        }]));
     }
 
     /// Runs what asks the node.

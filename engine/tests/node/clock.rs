@@ -75,6 +75,22 @@ fn a_clock_that_is_wrong_at_each_start_makes_nothing_old() {
     }
 }
 
+#[test]
+fn a_short_life_with_a_clock_that_is_behind_makes_nothing_old() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let mut broker = start(&world, node);
+    (0..3).for_each(|number| append(&broker, number));
+    broker.set_topic_config("retention.ms", "7200000");
+    for jump_ms in [-DAY_MS / 4, DAY_MS / 4] {
+        broker.stop();
+        world.jump_wall_clock(node, jump_ms);
+        broker = start(&world, node);
+        world.run_for(Duration::from_secs(10));
+    }
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+}
+
 /// Whoever sets it right within an hour loses nothing; after that it is believed.
 #[test]
 fn a_clock_that_is_wrong_since_before_the_start_makes_nothing_old_for_an_hour() {

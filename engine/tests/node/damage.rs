@@ -5,20 +5,24 @@
 //! it does not show must answer CORRUPT_MESSAGE; and where a partition's own file is damaged, all others are whole.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
 
 use engine::inspect;
 use engine::io::Io;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
+use engine::io::sim::{CrashKind, NodeId, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::record::batches;
+use engine::protocol::ErrorCode;
+use engine::record::{BatchBuilder, batches};
+use engine::shard::message::Read;
 use engine::stats::HousekeepingStats;
 
+use crate::broker::Broker;
 use crate::chance::Chance;
 use crate::test_node::TestNode;
-use crate::written::{Left, PARTITIONS, compacted, config, left, look};
+use crate::written::{Left, PARTITIONS, compacted, config, files, left, look, with_news};
 
 const PAGE: usize = 4096;
 /// The most that one checksum of an index covers, in bytes.
@@ -56,6 +60,8 @@ impl Left {
         let is_open = self.files[path].len().is_multiple_of(PAGE);
         match kind(path) {
             kind if is_open && OF_SEGMENTS.contains(&kind.as_str()) => format!("{kind}, open"),
+            // Most files of a journal are free.
+            kind if kind == "journal" && self.older.get(path) != self.files.get(path) => format!("{kind}, used"),
             kind => kind,
         }
     }
@@ -128,24 +134,23 @@ enum Outcome {
 
 /// Damages a file, starts the node, and reads everything.
 fn sweep_one(left: &Left, path: &Path, damage: Damage, seed: u64) -> Option<Outcome> {
-    let world = World::new(seed, Faults::none());
-    let node = world.add_node();
-    left.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
-    if !harm(&world, node, left, path, damage, &mut Chance::new(seed)) {
-        return None;
-    }
+    let (world, node) = left.on_disk(seed);
+    harm(&world, node, left, path, damage, &mut Chance::new(seed)).then(|| judge(left, world, node, path, damage))
+}
+
+/// Starts the node, one of whose files is damaged, and reads everything.
+fn judge(left: &Left, world: Rc<World>, node: NodeId, path: &Path, damage: Damage) -> Outcome {
     let findings = world.block_on(node, verify);
     world.crash(node, CrashKind::Kill);
     let started = TestNode::start(&world, node, config(), |_| async {});
     if !world.run_until(Duration::from_secs(20), || started.core().is_some()) {
-        return Some(Outcome::Refused);
+        return Outcome::Refused;
     }
-    let core = started.core().expect("it is ready");
+    let broker = Broker { world, node, core: started.core().expect("it is ready") };
     let mut outcome = if findings > 0 { Outcome::Whole } else { Outcome::Unseen };
     for (partition, known) in left.partitions.iter().enumerate() {
         let partition = partition as i32;
-        let (asked, expected) = (core.clone(), known.clone());
-        let seen = world.block_on(node, |_| look(asked, partition, expected));
+        let seen = broker.block_on(|core| look(core, partition, known.clone()));
         for (base_offset, crc) in &seen.batches {
             let sent = known.batches.get(base_offset).map(|batch| batch.0);
             assert!(sent.is_none_or(|sent| sent == *crc), "{partition} at {base_offset}: other bytes than were sent");
@@ -153,6 +158,10 @@ fn sweep_one(left: &Left, path: &Path, damage: Damage, seed: u64) -> Option<Outc
         for (offset, value) in &seen.committed {
             assert_eq!(known.committed.get(offset), Some(value), "{partition} at {offset}: it was not committed");
         }
+        assert!(
+            !seen.ends_early || append(&broker, partition) == ErrorCode::KafkaStorageError,
+            "partition {partition} gives offsets once more"
+        );
         let is_lost = |offset: &i64| seen.lost.contains(offset);
         assert!(known.batches.keys().all(|offset| seen.batches.contains_key(offset) || is_lost(offset)));
         let is_own = path.parent().is_some_and(|dir| dir.ends_with(format!("t-{partition}")));
@@ -169,7 +178,14 @@ fn sweep_one(left: &Left, path: &Path, damage: Damage, seed: u64) -> Option<Outc
         }
     }
     assert!(outcome != Outcome::Lost || findings > 0, "whoever verifies the directory is told");
-    Some(outcome)
+    outcome
+}
+
+/// Appends a record that is drained at once.
+fn append(broker: &Broker, partition: i32) -> ErrorCode {
+    let mut batch = BatchBuilder::new();
+    batch.append(0, Some(b"new"), Some(&[1; 600_000]), &[]);
+    broker.append_one(broker.id(partition), &batch)
 }
 
 /// What `corelog log verify` finds; one thing at least if it cannot go through the directory.
@@ -210,12 +226,14 @@ fn check(left: &Left, is_clean: bool) {
             !counts.contains_key(&Outcome::Refused),
             "{kind} {damage:?}: one bad file keeps no broker from starting"
         );
-        let holds_records = kind.starts_with("log") || (!is_clean && kind == "journal");
+        let holds_records = kind.starts_with("log") || (!is_clean && kind.starts_with("journal"));
         assert!(holds_records || !counts.contains_key(&Outcome::Lost), "{kind} {damage:?}: there was another copy");
         // All that such a file holds counts.
         let is_certain = is_clean && kind == "log" && matches!(damage, Damage::FlippedBit | Damage::Missing);
         assert!(!is_certain || !counts.contains_key(&Outcome::Whole), "{kind} {damage:?}: it was not seen");
         let is_all_needed = is_clean && OF_SEGMENTS.contains(&kind.as_str());
+        let says_whose = ["@lock", "meta.properties", "metadata"].contains(&kind.as_str());
+        let is_all_needed = is_all_needed || says_whose && matches!(damage, Damage::ZeroedPage | Damage::Missing);
         assert!(!is_all_needed || !counts.contains_key(&Outcome::Unseen), "{kind} {damage:?}: it was not found");
     }
 }
@@ -229,9 +247,7 @@ fn a_clean_stop_leaves_segments_that_end_with_their_last_batch() {
         let whole: usize = batches(content).map(|batch| batch.expect("nothing else").total_size()).sum();
         assert_eq!(whole, content.len(), "{}", path.display());
     }
-    let world = World::new(1, Faults::none());
-    let node = world.add_node();
-    left.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
+    let (world, node) = left.on_disk(1);
     assert_eq!(world.block_on(node, verify), 0);
 }
 
@@ -247,16 +263,124 @@ fn after_a_compaction_damage_is_told_and_costs_no_more_than_it_has_hit() {
 
 #[test]
 fn after_a_kill_damage_is_told_and_costs_no_more_than_it_has_hit() {
-    check(&left(1, false, LARGE), false);
+    check(&with_news(left(1, false, LARGE), 12), false);
+}
+
+/// Nothing in a journal's files stands after the newest one, whose loss looked like a torn end.
+#[test]
+fn no_file_of_a_journal_is_lost_or_shortened_in_silence() {
+    let mut lost = 0;
+    // Journals end in their first file, or in a later one.
+    for batches in [3, 9, 15] {
+        let left = with_news(left(1, false, 300), batches);
+        for (path, content) in left.files.iter().filter(|(path, _)| kind(path) == "journal") {
+            for len in [None, Some(0), Some(70), Some(2 * PAGE), Some(3 * PAGE), Some(content.len() / 2 + 100)] {
+                let (world, node) = left.on_disk(1);
+                let (damage, harmed) = match len {
+                    None => (Damage::Missing, world.lose_file(node, path)),
+                    Some(len) => (Damage::Shortened, world.shorten_file(node, path, len as u64)),
+                };
+                harmed.expect("it is there");
+                println!("{} has {len:?} bytes", path.display());
+                let outcome = judge(&left, world, node, path, damage);
+                assert_ne!(outcome, Outcome::Refused);
+                lost += usize::from(outcome == Outcome::Lost);
+            }
+        }
+    }
+    assert!(lost >= 12, "some of them held the only copy of records: {lost}");
+}
+
+#[test]
+fn a_journal_without_its_checkpoint_refuses_the_start_and_costs_no_segment() {
+    for is_clean in [true, false] {
+        let mut left = left(1, is_clean, LARGE);
+        left.files.retain(|path, _| !path.to_string_lossy().starts_with("/data/@journal/1/checkpoint"));
+        let (world, node) = left.on_disk(1);
+        assert!(world.block_on(node, verify) > 0);
+        world.crash(node, CrashKind::Kill);
+        let refused = TestNode::start(&world, node, config(), |_| async {});
+        assert!(!world.run_until(Duration::from_secs(20), || refused.core().is_some()));
+        world.crash(node, CrashKind::Kill);
+        for accept_loss in [true, false] {
+            let broker = Broker::start(world.clone(), node, NodeConfig { accept_loss, ..config() }, PARTITIONS, &[]);
+            (0..PARTITIONS).for_each(|partition| assert_eq!(append(&broker, partition), ErrorCode::None));
+            world.run_for(Duration::from_secs(5));
+            broker.stop();
+        }
+        let now = files(&world, node);
+        for (path, content) in left.files.iter().filter(|(path, _)| left.kind(path) == "log") {
+            assert!(
+                now.get(path).is_some_and(|now| now.starts_with(content)),
+                "{} may be of use to a person",
+                path.display()
+            );
+        }
+    }
+}
+
+/// The same files, but that two partitions have each other's directory.
+fn swapped(files: &BTreeMap<PathBuf, Vec<u8>>) -> BTreeMap<PathBuf, Vec<u8>> {
+    let swap = |path: &PathBuf| match path.parent().and_then(Path::to_str) {
+        Some("/data/t-1") => Path::new("/data/t-2").join(path.file_name().expect("a name")),
+        Some("/data/t-2") => Path::new("/data/t-1").join(path.file_name().expect("a name")),
+        _ => path.clone(),
+    };
+    files.iter().map(|(path, content)| (swap(path), content.clone())).collect()
+}
+
+#[test]
+fn swapped_directories_are_neither_read_nor_changed_and_serve_again_when_they_are_back() {
+    let mut left = left(1, true, LARGE);
+    left.files = swapped(&left.files);
+    let of_both = |mut files: BTreeMap<PathBuf, Vec<u8>>| {
+        files.retain(|path, _| path.starts_with("/data/t-1") || path.starts_with("/data/t-2"));
+        files
+    };
+    let soon = ["log.cleaner.backoff.ms", "log.retention.check.interval.ms", "log.scrub.interval.ms"];
+    let settings = Settings::new(1, soon.map(|name| (name.to_owned(), "100".into())).into()).expect("valid settings");
+    let start = |left: &Left| {
+        let (world, node) = left.on_disk(1);
+        Broker::start(world, node, NodeConfig { settings: settings.clone(), ..config() }, PARTITIONS, &[])
+    };
+    let seen = |broker: &Broker, partition: i32| {
+        broker.block_on(|core| look(core, partition, left.partitions[partition as usize].clone()))
+    };
+    let broker = start(&left);
+    assert!(seen(&broker, 0).lost.is_empty());
+    for partition in [1, 2] {
+        let parts = vec![broker.from(partition, 0)];
+        let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts });
+        assert_eq!(read[0].error, ErrorCode::KafkaStorageError, "partition {partition} has the records of another");
+        // The journal keeps what is taken before anybody knows.
+        append(&broker, partition);
+    }
+    broker.world.run_for(Duration::from_secs(10));
+    assert_eq!([0, 1, 2].map(|partition| append(&broker, partition) == ErrorCode::None), [true, false, false]);
+    let (world, node) = (broker.world.clone(), broker.node);
+    world.crash(node, CrashKind::Kill);
+    assert!(of_both(files(&world, node)) == of_both(left.files.clone()), "their files are as they were");
+    assert!(world.block_on(node, verify) >= 2);
+
+    let back = Left { files: swapped(&files(&world, node)), older: BTreeMap::new(), partitions: Vec::new() };
+    let (world, node) = back.on_disk(1);
+    let broker = Broker::start(world, node, config(), PARTITIONS, &[]);
+    for partition in [1, 2] {
+        assert!(seen(&broker, partition).committed == left.partitions[partition as usize].committed);
+        assert_eq!(append(&broker, partition), ErrorCode::None);
+    }
+
+    let broker = start(&left);
+    broker.delete_topic();
+    broker.world.run_for(Duration::from_secs(10));
+    assert!(of_both(files(&broker.world, broker.node)) == of_both(left.files.clone()), "a deletion leaves them");
 }
 
 #[test]
 fn records_at_rest_are_looked_through_and_damage_is_counted() {
     let left = left(1, true, LARGE);
     for damaged in 0..3 {
-        let world = World::new(damaged, Faults::none());
-        let node = world.add_node();
-        left.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
+        let (world, node) = left.on_disk(damaged);
         let segments: Vec<_> = left.files.keys().filter(|path| left.kind(path) == "log").collect();
         for path in segments.iter().take(damaged as usize) {
             harm(&world, node, &left, path, Damage::FlippedBit, &mut Chance::new(damaged));
@@ -274,4 +398,19 @@ fn records_at_rest_are_looked_through_and_damage_is_counted() {
         assert!(sum(|stats| stats.scrubbed_bytes.get()) >= at_rest as u64, "all was read");
         assert!(started.cores().iter().all(|core| core.io().stats().housekeeping.scrubbed_s.get() > 0));
     }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    use engine::planted::Bug;
+    crate::assert_found(&[
+        (Bug::NextFileUnannounced, no_file_of_a_journal_is_lost_or_shortened_in_silence),
+        (Bug::LostMarkerForgotten, no_file_of_a_journal_is_lost_or_shortened_in_silence),
+        (Bug::ShortFileIsTornEnd, no_file_of_a_journal_is_lost_or_shortened_in_silence),
+        (
+            Bug::DirectoryTakenByName,
+            swapped_directories_are_neither_read_nor_changed_and_serve_again_when_they_are_back,
+        ),
+    ]);
 }

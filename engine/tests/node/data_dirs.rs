@@ -78,6 +78,67 @@ fn a_disk_is_emptied_and_taken_out() {
     assert_all_is_there(&broker, 12);
 }
 
+/// The journals that such a start has begun elsewhere have taken over nothing yet, or a part.
+#[test]
+fn a_disk_is_not_taken_out_after_a_start_that_was_cut_off_before_it_had_its_journal() {
+    let mut refused = 0;
+    for (cut_after, shards) in (0..60).flat_map(|step| [(step * 4, 2), (step * 4, 3)]) {
+        let world = Rc::new(World::new(cut_after, Faults::none()));
+        let node = world.add_node();
+        let config = |dirs, retired, shards| NodeConfig { shards, journal_bytes: 2 << 20, ..config(dirs, retired) };
+        let broker = Broker::start(world.clone(), node, config(&["/one", "/old", "/two"], 0, 2), PARTITIONS, &[]);
+        put_in_all(&broker, 0..1);
+        world.crash(node, CrashKind::Kill);
+        let until = world.disk_operations(node) + 60 + cut_after;
+        TestNode::start(&world, node, config(&["/one", "/two", "/old"], 1, shards), |_| async {});
+        world.run_until(Duration::from_secs(1), || world.disk_operations(node) >= until);
+        world.crash(node, CrashKind::Kill);
+        let without = TestNode::start(&world, node, config(&["/one", "/two"], 0, shards), |_| async {});
+        world.run_until(Duration::from_secs(5), || without.core().is_some());
+        match without.core() {
+            Some(core) => assert_all_is_there(&Broker { world, node, core }, 1),
+            None => refused += 1,
+        }
+    }
+    assert!(refused > 10, "{refused}");
+}
+
+#[test]
+fn a_start_that_adds_a_disk_may_be_cut_off_anywhere() {
+    for cut_after in (20..120).step_by(2) {
+        let world = Rc::new(World::new(cut_after, Faults::none()));
+        let node = world.add_node();
+        let config = |dirs| NodeConfig { journal_bytes: 2 << 20, ..config(dirs, 0) };
+        let broker = Broker::start(world.clone(), node, config(&["/one", "/two"]), PARTITIONS, &[]);
+        put_in_all(&broker, 0..1);
+        broker.stop();
+        let (all, until) = (config(&["/one", "/two", "/new"]), world.disk_operations(node) + cut_after);
+        TestNode::start(&world, node, all.clone(), |_| async {});
+        world.run_until(Duration::from_secs(1), || world.disk_operations(node) >= until);
+        world.crash(node, CrashKind::Kill);
+        assert_all_is_there(&Broker::start(world, node, all, PARTITIONS, &[]), 1);
+    }
+}
+
+#[test]
+fn a_disk_with_a_journal_is_missed_whatever_an_emptied_one_remembers() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let config = |dirs, shards| NodeConfig { shards, ..config(dirs, 0) };
+    Broker::start(
+        world.clone(),
+        node,
+        NodeConfig { retired_dirs: 1, ..config(&["/one", "/spare"], 1) },
+        PARTITIONS,
+        &[],
+    )
+    .stop();
+    put_in_all(&Broker::start(world.clone(), node, config(&["/one", "/two"], 2), PARTITIONS, &[]), 0..1);
+    world.crash(node, CrashKind::Kill);
+    let without = TestNode::start(&world, node, config(&["/one", "/spare"], 2), |_| async {});
+    assert!(!world.run_until(Duration::from_secs(10), || without.core().is_some()));
+}
+
 /// What it has of its partitions would be taken for newer than what has come since.
 #[test]
 fn a_disk_that_was_away_while_others_went_on_does_not_come_back_with_what_it_had() {
@@ -287,11 +348,86 @@ fn a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one() {
     assert_all_is_there(&start(0), 10);
 }
 
+/// A start that missed a partition's directory may have given it a new one on another disk.
+#[test]
+fn of_two_directories_none_is_removed_that_has_the_only_copy_of_a_segment() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[("segment.ms", "1")]);
+    let broker = start();
+    put_in_all(&broker, 0..9);
+    broker.stop();
+    let [here, there] = if partitions_in(&world, node, "/one/t-0") == 1 { ["/one", "/two"] } else { ["/two", "/one"] };
+    let path = |dir: &str, name: &str| Path::new(dir).join("t-0").join(name);
+    let first = "00000000000000000000.log";
+    for name in ["partition.metadata", first] {
+        world.put_file(node, &path(there, name), &world.file_content(node, &path(here, name)).expect("it is there"));
+    }
+    world.lose_file(node, &path(here, first)).expect("it is there");
+    let broker = start();
+    world.run_for(Duration::from_secs(10));
+    assert!(world.file_content(node, &path(there, first)).is_some());
+    assert_eq!((partitions_in(&world, node, here), broker.offset_at(0, -1, false).offset), (3, 9));
+}
+
+#[test]
+fn an_operators_copy_of_a_partition_is_neither_taken_for_it_nor_removed_with_it() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[]);
+    let broker = start();
+    put_in_all(&broker, 0..5);
+    broker.stop();
+    let originals =
+        world.files(node).into_iter().filter(|(path, _)| path.parent().is_some_and(|dir| dir.ends_with("t-0")));
+    let mut dated = Vec::new();
+    for (path, _) in originals {
+        let content = world.file_content(node, &path).expect("it is listed");
+        let [by_name, by_date] = ["/one/backup-0", "/one/t-0.backup-20261225"]
+            .map(|dir| Path::new(dir).join(path.file_name().expect("a name")));
+        [&by_name, &by_date].into_iter().for_each(|copy| world.put_file(node, copy, &content));
+        dated.push(by_date);
+    }
+    let broker = start();
+    assert_all_is_there(&broker, 5);
+    broker.delete_topic();
+    broker.stop();
+    start();
+    assert!(dated.iter().all(|path| world.file_content(node, path).is_some()));
+}
+
+#[test]
+fn moves_of_two_cores_do_not_fill_a_disk_that_has_room_for_one() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = |dirs: &[&str]| Broker::start(world.clone(), node, config(dirs, 0), 2, &[]);
+    let broker = start(&["/one"]);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&[1; 1_000_000]), &[]);
+    (0..120).for_each(|number| assert_eq!(broker.append_one(broker.id(number % 2), &batch), ErrorCode::None));
+    broker.stop();
+    world.mount_disk(node, Path::new("/two"), 1 << 30);
+    let broker = start(&["/one", "/two"]);
+    world.fill_disk_at(node, Path::new("/two"), 90_000_000);
+    let is_copy = |path: &PathBuf| path.starts_with("/two") && !path.starts_with("/two/@journal");
+    let used = || world.files(node).iter().filter(|(path, _)| is_copy(path)).map(|(_, len)| len).sum::<u64>();
+    let (before, mut most) = (used(), 0);
+    for id in [0, 1].map(|partition| broker.id(partition)) {
+        let moved = broker
+            .block_on(move |core| async move { core.request(owner(id, 2), Request::MoveLogs(vec![(id, 1)])).await });
+        assert!(matches!(moved, Some(Reply::MoveLogs(moved)) if moved == [ErrorCode::None]));
+    }
+    world.run_until(Duration::from_secs(10), || {
+        most = most.max(used().saturating_sub(before));
+        false
+    });
+    assert!((50_000_000..80_000_000).contains(&most), "{most} bytes were taken");
+    assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [60, 60]);
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    engine::planted::plant(Some(engine::planted::Bug::OlderDirectoryWins));
-    let seen = std::panic::catch_unwind(a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one);
-    engine::planted::plant(None);
-    assert!(seen.is_err());
+    let case = a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one;
+    crate::assert_found(&[(engine::planted::Bug::OlderDirectoryWins, case)]);
 }

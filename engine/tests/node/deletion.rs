@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ControllerRequest, TopicName};
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::protocol::ErrorCode;
 use engine::shard::message::{Await, DeleteRecords, ProducePart, Read, Reply, Request};
@@ -58,8 +57,7 @@ fn a_deleted_topic_is_gone_at_once_and_its_name_free() {
     let wait = Request::Await(Await { deadline, min_bytes: 1, read_committed: false, parts: vec![(old, 10)] });
     let waiter = broker.core.request(0, wait);
 
-    let name = TopicName { name: Some("t".into()), ..TopicName::default() };
-    broker.control(ControllerRequest::DeleteTopics(vec![name]));
+    broker.delete_topic();
     assert!(broker.core.io().now() < deadline, "nobody waits for it any more");
     assert!(matches!(broker.block_on(|_| waiter), Some(Reply::Await)));
     let part = || ProducePart { id: old, records: batch(0, b"late"), guard: None };

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ConfigChange, ConfigResource, ControllerRequest};
 use engine::coordinator::group::{GroupReply, GroupRequest};
 use engine::coordinator::{self, Kind};
 use engine::io::sim::{CrashKind, Faults, World};
@@ -76,9 +75,7 @@ fn retention_makes_room(is_restarted: bool, producers: i64) {
     }
     world.run_for(Duration::from_secs(10));
     assert_ne!(broker.put_at(0, number), ErrorCode::None, "nothing has made room");
-    let change = ConfigChange { name: "retention.bytes".into(), operation: 0, value: Some("100000".into()) };
-    let resources = vec![(ConfigResource::Topic("t".into()), vec![change])];
-    broker.control(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false });
+    broker.set_topic_config("retention.bytes", "100000");
     world.run_for(Duration::from_secs(30));
     for partition in 0..PARTITIONS {
         assert_eq!(broker.put_at(partition, number), ErrorCode::None, "there is room again");

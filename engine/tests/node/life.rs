@@ -631,6 +631,9 @@ fn planted_bugs_are_found() {
         Bug::CheckpointCutEnough,
         Bug::AppendKeepsCut,
         Bug::NoCutAtRecovery,
+        Bug::CheckpointBeforeCut,
+        Bug::RecycledByEnd,
+        Bug::TakenOverWithoutCopy,
         Bug::MoveForgetsTheLatest,
         Bug::MovedBeforeFlush,
     ];

@@ -25,3 +25,16 @@ mod transactions;
 mod upkeep;
 mod waiters;
 mod written;
+
+/// Each of these cases fails with its bug.
+#[cfg(feature = "planted")]
+fn assert_found(cases: &[(engine::planted::Bug, fn())]) {
+    let is_missed = |(bug, case): &&(_, fn())| {
+        engine::planted::plant(Some(*bug));
+        let is_missed = std::panic::catch_unwind(case).is_ok();
+        engine::planted::plant(None);
+        is_missed
+    };
+    let missed: Vec<_> = cases.iter().filter(is_missed).map(|(bug, _)| bug).collect();
+    assert!(missed.is_empty(), "{missed:?} go unnoticed");
+}

@@ -1,19 +1,23 @@
 //! One log's segments, case by case: what retention, compaction and damage make of them.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::inspect;
+use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec, batches};
-use engine::shard::message::{Read, Reply, Request};
+use engine::shard::message::{ProducePart, Read, Reply, Request, Verification};
 
 use crate::broker::Broker;
 use crate::test_node::TestNode;
+use crate::written;
 
 type Configs<'a> = &'a [(&'a str, &'a str)];
 
@@ -118,6 +122,17 @@ fn records_without_a_timestamp_are_as_old_as_their_receipt() {
 }
 
 #[test]
+fn a_trickle_does_not_keep_old_records_young() {
+    let broker = started(&[], &[("retention.ms", "3000"), ("segment.ms", "1000")]);
+    for _ in 0..100 {
+        append(&broker, b"a", Some(b"v"));
+        wait(&broker, 200);
+    }
+    let start = broker.offset_at(0, -2, false).offset;
+    assert!((65..=85).contains(&start), "fifteen records are young, and the log begins at {start}");
+}
+
+#[test]
 fn the_shortest_retention_keeps_nothing_and_offsets_go_on() {
     for rule in [("retention.ms", "0"), ("retention.ms", "1"), ("retention.bytes", "0")] {
         let broker = started(&[], &[rule]);
@@ -139,12 +154,14 @@ fn a_full_index_ends_its_segment() {
 }
 
 #[test]
-fn timestamps_do_not_make_a_segment_of_each_batch() {
-    let broker = started(&[], &[("segment.ms", "1")]);
-    (0..500).for_each(|number| append_at(&broker, number * 5, b"a", Some(b"v")));
-    let broker = restarted(broker, config(&[]), |_, _| {});
-    assert!((2..50).contains(&files(&broker.world, broker.node, "log").len()));
-    assert_eq!(offsets(&broker), Ok((0..500).collect()));
+fn neither_timestamps_nor_a_tiny_index_make_a_segment_of_each_batch() {
+    for rule in [("segment.ms", "1"), ("segment.index.bytes", "4")] {
+        let broker = started(&[], &[rule, ("retention.ms", "-1")]);
+        (0..500).for_each(|number| append_at(&broker, number * 5, b"a", Some(b"v")));
+        let broker = restarted(broker, config(&[]), |_, _| {});
+        assert!((2..50).contains(&files(&broker.world, broker.node, "log").len()), "{rule:?}");
+        assert_eq!(offsets(&broker), Ok((0..500).collect()));
+    }
 }
 
 #[test]
@@ -159,6 +176,25 @@ fn what_comes_after_somebody_has_removed_the_active_segment_is_kept() {
     let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts });
     assert_eq!((read[0].error, read[1].error), (ErrorCode::CorruptMessage, ErrorCode::None));
     assert!(read[1].records.concat().len() > LARGE.len());
+}
+
+#[test]
+fn retention_leaves_what_others_have_put_beside_a_segment() {
+    let broker = started(&[], &[("retention.ms", "3000")]);
+    append_large(&broker, b"a");
+    wait(&broker, 1_000);
+    let (world, node) = (&broker.world, broker.node);
+    world.put_file(node, &files(world, node, "log")[0].with_added_extension("bak"), b"a copy");
+    wait(&broker, 5_000);
+    assert_eq!(["log", "bak"].map(|extension| files(world, node, extension).len()), [0, 1]);
+}
+
+#[test]
+fn compaction_goes_on_where_retention_never_looks() {
+    let broker = started(&[("log.retention.check.interval.ms", "9223372036854775807")], &COMPACT);
+    append_large(&broker, b"aab");
+    wait(&broker, 400_000);
+    assert_eq!(offsets(&broker), Ok(vec![1, 2]));
 }
 
 #[test]
@@ -278,6 +314,105 @@ fn an_index_with_a_misplaced_page_is_made_again() {
     assert!(world.file_content(node, &files(world, node, "index")[0]) == Some(whole), "the scrub has stored it");
 }
 
+/// Appends a record in a transaction of its own, which stays open.
+fn append_in_transaction(broker: &Broker, producer_id: i64, key: &[u8]) {
+    let Verification::Ask(guard) = broker.verify(0, (producer_id, 0), 0) else { panic!("it has none open") };
+    let mut batch = BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
+    batch.append(broker.core.io().wall_clock_ms(), Some(key), Some(b"v"), &[]);
+    let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard: Some(guard) };
+    assert_eq!(broker.append(-1, vec![part])[0].error, ErrorCode::None);
+}
+
+/// Rule K2.
+#[test]
+fn what_is_not_decided_supersedes_nothing() {
+    let broker = started(&[], &COMPACT);
+    append(&broker, b"a", Some(b"stays"));
+    append_in_transaction(&broker, 1, b"a");
+    append_large(&broker, b"bcd");
+    wait(&broker, 5_000);
+    assert_eq!(broker.write_marker(0, (1, 1), false), ErrorCode::None);
+    wait(&broker, 5_000);
+    assert_eq!(offsets(&broker).map(|found| found[0]), Ok(0));
+}
+
+/// Rules K1 to K3 and K9: what another replica will go by.
+#[test]
+fn the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power() {
+    let broker = started(&[], &COMPACT);
+    append(&broker, b"a", Some(b"v"));
+    append(&broker, b"a", None);
+    for (producer_id, committed) in [(1, false), (2, true)] {
+        append_in_transaction(&broker, producer_id, b"b");
+        assert_eq!(broker.write_marker(0, (producer_id, 1), committed), ErrorCode::None);
+    }
+    for _ in 0..4 {
+        append_large(&broker, b"bb");
+        wait(&broker, 3_000);
+    }
+    assert!(offsets(&broker).is_ok_and(|found| found.ends_with(&[12, 13]) && !found.contains(&11)));
+    broker.world.crash(broker.node, CrashKind::PowerLoss);
+    let said = broker.world.block_on(broker.node, |io| async move {
+        let mut said = String::new();
+        let mut show = |line: inspect::Line| said = line.to_string();
+        inspect::partitions(&io, &["/data".into()], &mut show).await.expect("a disk that works");
+        said
+    });
+    // The tombstone was at 1, the markers of the abort and of the commit at 3 and 5.
+    assert!(said.contains("holesBelow: 14 tombstonesGoneBelow: 4 "), "{said}");
+}
+
+#[test]
+fn a_pass_removes_nothing_once_its_topic_is_to_keep_all() {
+    let broker = started(&[SLOW_CLEANER], &COMPACT);
+    append_large(&broker, b"aaab");
+    wait(&broker, 2_000);
+    broker.set_topic_config("cleanup.policy", "delete");
+    wait(&broker, 30_000);
+    assert_eq!((offsets(&broker), uncleanable(&broker)), (Ok(vec![0, 1, 2, 3]), 0));
+}
+
+#[test]
+fn a_pass_needs_room_for_what_it_leaves_alone() {
+    let broker = started(&[], &[("segment.bytes", "30000000")]);
+    (0..6).for_each(|_| append_large(&broker, b"abcdefghij"));
+    wait(&broker, 1_000);
+    broker.world.fill_disk(broker.node, 12_000_000);
+    broker.set_topic_config("cleanup.policy", "compact");
+    wait(&broker, 10_000);
+    assert_eq!(offsets(&broker), Ok((39..60).collect()));
+}
+
+/// Nothing is left of the second segment, and the first and the third are as they were.
+#[test]
+fn a_transaction_index_is_made_again_across_a_segment_that_compaction_has_removed() {
+    let broker = started(&[], &COMPACT);
+    append_in_transaction(&broker, 1, b"committed");
+    append_large(&broker, b"abbc");
+    append_in_transaction(&broker, 2, b"aborted");
+    assert_eq!([broker.write_marker(0, (2, 1), false), broker.write_marker(0, (1, 1), true)], [ErrorCode::None; 2]);
+    append_large(&broker, b"d");
+    wait(&broker, 1_500);
+    let broker = restarted(broker, config(&[("log.cleaner.enable", "false")]), |world, node| {
+        let indexes = files(world, node, "txnindex");
+        assert!(!indexes.is_empty());
+        indexes.iter().for_each(|path| world.lose_file(node, path).expect("it is listed"));
+    });
+    let parts = vec![broker.from(0, 0)];
+    let read = broker.read_parts(Read { read_committed: true, max_bytes: 1 << 20, first_whole: true, parts });
+    assert_eq!((read[0].error, offsets(&broker).map(|found| found.contains(&2))), (ErrorCode::None, Ok(false)));
+}
+
+#[test]
+fn a_pass_that_a_deletion_calls_off_has_not_failed() {
+    let broker = started(&[SLOW_CLEANER], &COMPACT);
+    append_large(&broker, b"aab");
+    wait(&broker, 2_800);
+    broker.delete_topic();
+    wait(&broker, 10_000);
+    assert_eq!(uncleanable(&broker), 0);
+}
+
 /// Rule T2 of the model `truncation`.
 #[test]
 fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
@@ -301,20 +436,98 @@ fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
     assert_eq!(offsets(&Broker::start(world, node, config(&[]), 1, &[])), Ok(vec![0]));
 }
 
+/// Rules T4, T6 and T10.
+#[test]
+fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
+    let mut ends = BTreeMap::new();
+    for seed in 0..200 {
+        let world = Rc::new(World::new(seed, Faults::none()));
+        let node = world.add_node();
+        let broker = Broker::start(world.clone(), node, small_journal(1), 1, &[]);
+        // They are one run.
+        (0..3).for_each(|_| append(&broker, b"a", Some(&LARGE[..9_000])));
+        append(&broker, b"a", Some(&LARGE[..50_000]));
+        append(&broker, b"a", Some(&LARGE[..9_000]));
+        append(&broker, b"a", Some(&LARGE[..9_000]));
+        let broker = restarted(broker, small_journal(1), |_, _| {});
+        let (core, request) = (broker.core.clone(), Request::Truncate(vec![(broker.id(0), 2 + seed as i64 % 2 * 3)]));
+        let is_answered = Rc::new(Cell::new(false));
+        let answered = is_answered.clone();
+        broker
+            .core
+            .io()
+            .spawn(Class::Foreground, async move { answered.set(core.request(0, request).await.is_some()) });
+        world.run_until(Duration::from_micros(seed * 15), || is_answered.get());
+        world.crash(node, CrashKind::PowerLoss);
+        let found = offsets(&Broker::start(world, node, small_journal(1), 1, &[])).expect("nothing is damaged");
+        let is_cut = found.len() as u64 == 2 + seed % 2 * 3;
+        assert!(is_cut || found.len() == 6 && !is_answered.get(), "seed {seed}: {found:?}");
+        *ends.entry(is_cut).or_insert(0) += 1;
+    }
+    assert!(ends.len() == 2 && ends.values().all(|count| *count >= 10), "the power went before and after: {ends:?}");
+}
+
+fn small_journal(shards: usize) -> NodeConfig {
+    NodeConfig { journal_bytes: 2 << 20, shards, ..config(&[]) }
+}
+
+/// Rule T6.
+#[test]
+fn a_cut_outlives_its_file_of_the_journal() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let broker = Broker::start(world.clone(), world.add_node(), small_journal(1), 2, &[]);
+    (0..3).for_each(|_| append(&broker, b"a", Some(&LARGE[..60_000])));
+    let broker = restarted(broker, small_journal(1), |_, _| {});
+    broker.ask(Request::Truncate(vec![(broker.id(0), 1)]));
+    let mut batch = BatchBuilder::new();
+    batch.append(1, None, Some(&LARGE[..60_000]), &[]);
+    (0..100).for_each(|_| assert_eq!(broker.append_one(broker.id(1), &batch), ErrorCode::None));
+    world.crash(broker.node, CrashKind::Kill);
+    assert_eq!(offsets(&Broker::start(world, broker.node, small_journal(1), 1, &[])), Ok(vec![0]));
+}
+
+/// Rule T8. A journal that could not be removed is found by the next start.
+#[test]
+fn the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = |shards| Broker::start(world.clone(), node, small_journal(shards), 2, &[]);
+    let mut batch = BatchBuilder::new();
+    batch.append(1, None, Some(b"v"), &[]);
+    let broker = start(2);
+    (0..6).for_each(|number| assert_eq!(broker.append_one(broker.id(number % 2), &batch), ErrorCode::None));
+    world.crash(node, CrashKind::Kill);
+    let mut left = written::files(&world, node);
+    left.retain(|path, _| path.starts_with("/data/@journal/1"));
+    let broker = start(1);
+    broker.ask(Request::Truncate(vec![(broker.id(0), 1), (broker.id(1), 1)]));
+    broker.stop();
+    left.iter().for_each(|(path, content)| world.put_file(node, path, content));
+    let broker = start(1);
+    assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [1, 1]);
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::{Bug, plant};
-    let cases: [(Bug, fn()); 4] = [
+    use engine::planted::Bug;
+    let of_power = a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut;
+    let of_bounds = the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power;
+    crate::assert_found(&[
         (Bug::HolesAfterThePass, a_log_is_not_cut_where_a_pass_has_noted_keys),
         (Bug::CleanOverDamage, compaction_does_not_hide_damage),
         (Bug::SettledEarly, tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it),
+        (Bug::CleanAboveStable, what_is_not_decided_supersedes_nothing),
+        (Bug::OffsetsChanged, more_keys_than_there_is_memory_for_take_several_passes),
+        (Bug::GoneNotDurable, of_bounds),
+        (Bug::AbortNotCounted, of_bounds),
+        (Bug::CommitCounted, of_bounds),
+        (Bug::HolesAtTheBound, of_bounds),
         (Bug::LostCutIgnored, a_cut_counts_although_its_group_of_the_journal_is_destroyed),
-    ];
-    for (bug, case) in cases {
-        plant(Some(bug));
-        let is_found = std::panic::catch_unwind(case).is_err();
-        plant(None);
-        assert!(is_found, "{bug:?} goes unnoticed");
-    }
+        (Bug::SegmentsCutEarly, of_power),
+        (Bug::CutCountsBeforeDurable, of_power),
+        (Bug::RestApart, of_power),
+        (Bug::CutRecycledEarly, a_cut_outlives_its_file_of_the_journal),
+        (Bug::OwnershipIgnored, the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off),
+    ]);
 }

@@ -42,12 +42,23 @@ pub(crate) struct Left {
     pub(crate) partitions: Vec<Partition>,
 }
 
+impl Left {
+    /// A world with a node that has these files.
+    pub(crate) fn on_disk(&self, seed: u64) -> (Rc<World>, NodeId) {
+        let world = Rc::new(World::new(seed, Faults::none()));
+        let node = world.add_node();
+        self.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
+        (world, node)
+    }
+}
+
 /// How such a node is started.
 pub(crate) fn config() -> NodeConfig {
     NodeConfig { journal_bytes: 1 << 20, ..TestNode::config(2) }
 }
 
-fn files(world: &World, node: NodeId) -> BTreeMap<PathBuf, Vec<u8>> {
+/// All that the node has on its disk.
+pub(crate) fn files(world: &World, node: NodeId) -> BTreeMap<PathBuf, Vec<u8>> {
     let content = |path: &Path| world.file_content(node, path).expect("a file that is listed");
     world.files(node).into_iter().map(|(path, _)| (path.clone(), content(&path))).collect()
 }
@@ -146,11 +157,21 @@ pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
     Left { files: files(&world, node), older, partitions }
 }
 
+/// What is left when a node has taken so many small batches more in each partition, which its journals alone hold, and is killed.
+pub(crate) fn with_news(mut left: Left, batches: i32) -> Left {
+    let (world, node) = left.on_disk(1);
+    let broker = Broker::start(world.clone(), node, config(), PARTITIONS, &[]);
+    for (partition, known) in left.partitions.iter_mut().enumerate() {
+        write(partition as i32, &broker, 2_000, known, BATCHES..BATCHES + batches);
+    }
+    world.run_for(Duration::from_millis(200));
+    world.crash(node, CrashKind::Kill);
+    Left { files: files(&world, node), older: left.files, ..left }
+}
+
 /// What is left when a node has compacted that, and stopped.
 pub(crate) fn compacted(mut left: Left) -> Left {
-    let world = Rc::new(World::new(1, Faults::none()));
-    let node = world.add_node();
-    left.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
+    let (world, node) = left.on_disk(1);
     let soon =
         ["log.cleaner.backoff.ms", "log.retention.check.interval.ms"].map(|name| (name.to_owned(), "100".into()));
     let config = NodeConfig { settings: Settings::new(1, soon.into()).expect("valid settings"), ..config() };
@@ -172,6 +193,8 @@ pub(crate) fn compacted(mut left: Left) -> Left {
 pub(crate) struct Seen {
     pub(crate) batches: BTreeMap<i64, u32>,
     pub(crate) lost: BTreeSet<i64>,
+    /// Whether the log ends before it should: what it lacks is among `lost`.
+    pub(crate) ends_early: bool,
     pub(crate) committed: BTreeMap<i64, String>,
 }
 
@@ -200,7 +223,10 @@ pub(crate) async fn look(core: Core, partition: i32, known: Partition) -> Seen {
                     offset = batch.last_offset() + 1;
                 }
             }
-            ErrorCode::None => panic!("partition {partition} ends at {offset}, and not at {}", known.end),
+            ErrorCode::None => {
+                seen.lost.extend(offset..known.end);
+                (seen.ends_early, offset) = (true, known.end);
+            }
             ErrorCode::CorruptMessage => {
                 seen.lost.insert(offset);
                 offset += 1;

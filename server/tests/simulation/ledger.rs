@@ -291,7 +291,7 @@ fn home(world: &World, broker: NodeId, path: &Path) -> Option<(String, Owner)> {
     let says = directory.join("partition.metadata");
     let whole = !world.is_damaged(broker, &says, 0..u64::MAX / 2);
     let text = world.file_content(broker, &says).filter(|_| whole).and_then(|bytes| String::from_utf8(bytes).ok());
-    let owner = text.and_then(|text| Some(text.split_once("topic_id: ")?.1.trim().to_owned()));
+    let owner = text.and_then(|text| Some(text.split_once("topic_id: ")?.1.lines().next()?.to_owned()));
     Some((directory.file_name()?.to_str()?.to_owned(), owner))
 }
 

@@ -151,6 +151,8 @@ pub(crate) struct TransactionCoordinator {
     deadlines: BTreeSet<(i64, String)>,
     /// Ids that were found prepared after a load and whose markers go out again.
     resumed: Vec<String>,
+    /// Producer ids whose last record stands before a damaged part of the log: they may have had later epochs.
+    doubted: BTreeSet<i64>,
     /// The wall clock minus the monotonic one, as last seen, in ms.
     wall_ahead_ms: i64,
     /// When ids are looked through next, on the monotonic clock.
@@ -171,6 +173,7 @@ impl TransactionCoordinator {
             bytes: 0,
             deadlines: BTreeSet::new(),
             resumed: Vec::new(),
+            doubted: BTreeSet::new(),
             wall_ahead_ms: 0,
             next_expiry_ms: EXPIRY_INTERVAL_MS,
             passes: Passes::new(snapshot_after_bytes),
@@ -193,9 +196,16 @@ impl TransactionCoordinator {
         let id = key.transactional_id.to_string();
         self.forget(&id);
         if let Some(transaction) = transaction {
+            self.doubted.remove(&transaction.producer.id);
             self.insert(&id, transaction);
         }
         Ok(())
+    }
+
+    /// Records of the log are lost. An epoch that was given there must not be given again: partitions would take the new
+    /// producer's first batches for repetitions. So the next producer of each id that is known so far gets a new producer id.
+    pub(crate) fn replay_loss(&mut self) {
+        self.doubted.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
 
     /// The log has been replayed: what is prepared goes on with its markers at the next tick.
@@ -303,7 +313,8 @@ impl TransactionCoordinator {
             self.abort_and_fence(id, now_ms, step);
             return Err(ErrorCode::ConcurrentTransactions);
         }
-        let (producer, last_epoch) = next_producer(&transaction, expected, spare_id)?;
+        let (producer, last_epoch) =
+            next_producer(&transaction, expected, spare_id, self.doubted.contains(&transaction.producer.id))?;
         transaction.begin_epoch(producer, last_epoch, timeout_ms, now_ms);
         self.put(id, transaction, step);
         Ok(TransactionReply::Producer(producer))
@@ -625,11 +636,12 @@ fn next_producer(
     transaction: &Transaction,
     expected: Option<Producer>,
     spare_id: i64,
+    is_doubted: bool,
 ) -> Result<(Producer, i16), ErrorCode> {
     let current = transaction.producer;
     let matches = expected.is_none_or(|expected| expected.epoch == current.epoch);
     let last_epoch = if expected.is_some() { current.epoch } else { NO_EPOCH };
-    if transaction.is_exhausted() && matches {
+    if (transaction.is_exhausted() || is_doubted) && matches {
         return Ok((Producer { id: spare_id, epoch: 0 }, last_epoch));
     }
     if matches || current.epoch == NO_EPOCH {

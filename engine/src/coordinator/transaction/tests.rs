@@ -607,3 +607,23 @@ fn however_many_ids_come_those_that_are_known_go_on() {
     assert_eq!(world.producer(of_another), Err(ErrorCode::CoordinatorLoadInProgress));
     world.add(producer, true, false, 0).expect("this is kept for it");
 }
+
+#[test]
+fn an_epoch_that_a_damaged_log_may_have_given_is_not_given_again() {
+    let mut world = World::new();
+    let (id, _) = world.init(None).expect("the first producer");
+    let known = world.log.clone();
+    assert_eq!(world.init(None), Ok((id, 1)));
+    let replay = |world: &mut World, records: &[Record]| {
+        for record in records {
+            world.machine.replay(0, &record.key, record.value.as_deref()).expect("its own record");
+        }
+    };
+    for is_told_again in [false, true] {
+        let mut later = World { next_id: 200, ..World::new() };
+        replay(&mut later, &known);
+        later.machine.replay_loss();
+        replay(&mut later, if is_told_again { &world.log[known.len()..] } else { &[] });
+        assert_eq!(later.init(None), Ok(if is_told_again { (id, 2) } else { (201, 0) }));
+    }
+}

@@ -28,7 +28,7 @@ pub(crate) struct Traffic {
     pub journal_bytes: u64,
     /// What has come to the core's compacted logs so far, in bytes.
     pub dirtied_bytes: u64,
-    /// Whether the pass is to end: its topic is deleted, or its shard stops.
+    /// Whether the pass is to end: its log calls it off, or its shard stops.
     pub is_called_off: bool,
 }
 

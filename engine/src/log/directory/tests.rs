@@ -27,7 +27,7 @@ fn a_log_has_its_own_directory_whatever_has_its_name() {
         assert_eq!(made(&io, "/t-3", OTHER).await, Path::new("/t-3"), "what a crash has left is taken");
         assert_eq!(made(&io, "/t-3", ID).await, other);
         let said = Contents::of(&io, &other).await.expect("it was made");
-        assert_eq!((said.topic_id, said.has_records, said.has_foreign), (Some(ID.topic_id), false, false));
+        assert_eq!((said.label.topic_id, said.has_records, said.has_foreign), (Some(ID.topic_id), false, false));
         let entries = io.read_dir(Path::new("/")).await.expect("readable");
         assert_eq!(others(&entries), BTreeSet::from([ID]));
         io.create_dir(Path::new("/backup-3")).await.expect("a new name");

@@ -401,6 +401,27 @@ mod tests {
     }
 
     #[test]
+    fn a_journal_that_small_batches_have_filled_takes_the_start_of_a_log() {
+        for len in [1, 100, 2_000] {
+            let world = World::new(1, Faults::none());
+            let node = world.add_node();
+            let has_room = world.block_on(node, move |io| async move {
+                let journal = journal(io.clone()).await;
+                // Each time as many as a group takes, until nothing is taken any more.
+                while journal.has_room(len) {
+                    while journal.has_room(len) {
+                        journal.append(entry(), &vec![1; len], |_| {});
+                    }
+                    io.sleep(Duration::from_millis(40)).await;
+                }
+                io.sleep(Duration::from_secs(1)).await;
+                (journal.files_in_use(), journal.has_room(0))
+            });
+            assert_eq!(has_room, (JOURNAL_FILES, true), "batches of {len} bytes");
+        }
+    }
+
+    #[test]
     fn what_was_needed_for_copies_is_given_back() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();

@@ -39,7 +39,8 @@ pub(super) struct JournalFile {
 pub(super) struct Pieces {
     io: Io,
     path: PathBuf,
-    len: usize,
+    /// The file's length.
+    bytes: usize,
     /// Open while it is being read.
     file: RefCell<Option<File>>,
     /// Where the newest piece begins, and what it holds.
@@ -52,11 +53,10 @@ pub(super) struct Pieces {
 impl Pieces {
     /// Of a file of so many bytes.
     pub(super) fn new(io: &Io, path: PathBuf, len: u64) -> Pieces {
-        let len = round_up(usize::try_from(len).expect("a file is no larger than the address space"));
         Pieces {
             io: io.clone(),
             path,
-            len,
+            bytes: usize::try_from(len).expect("a file is no larger than the address space"),
             file: RefCell::default(),
             newest: RefCell::default(),
             unreadable: RefCell::default(),
@@ -66,7 +66,7 @@ impl Pieces {
 
     /// Its length in whole blocks.
     pub(super) fn len(&self) -> usize {
-        self.len
+        round_up(self.bytes)
     }
 
     /// The name of the journal that the file is of.
@@ -82,12 +82,15 @@ impl Pieces {
 
     /// What the file holds from `position` on: `least` bytes unless it ends before, and what else is at hand.
     pub(super) async fn at(&self, position: usize, least: usize) -> io::Result<Bytes> {
-        let end = position.saturating_add(least).min(self.len);
+        if position >= self.len() {
+            return Ok(Bytes::new());
+        }
+        let end = position.saturating_add(least).min(self.len());
         if let Some(held) = self.held(position, end) {
             return Ok(held);
         }
         let file = self.open().await?;
-        let wanted = round_up((end - position).max(JOURNAL_READ_BYTES)).min(self.len - position);
+        let wanted = round_up((end - position).max(JOURNAL_READ_BYTES)).min(self.len() - position);
         // The piece before gives its memory back first.
         *self.newest.borrow_mut() = Default::default();
         let (bytes, unreadable) = file.read_around_faults(&self.io, position as u64, wanted).await?;
@@ -146,7 +149,7 @@ impl Pieces {
         lineage: Option<Lineage>,
         mut see: impl FnMut(usize, Group),
     ) -> io::Result<()> {
-        for at in (position..self.len).step_by(BLOCK) {
+        for at in (position..self.len()).step_by(BLOCK) {
             if let Some(group) = self.group(at, lineage).await? {
                 see(at, group);
             }
@@ -170,6 +173,13 @@ impl JournalFile {
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<Group>> {
         let lineage = if planted!(NoIncarnationGuard) { None } else { Some(self.header.lineage) };
         self.pieces.group(position, lineage).await
+    }
+
+    /// Whether the file once had bytes in `range` that it lacks now. Each has room for a group, whatever its header says.
+    pub(super) fn is_cut_off_in(&self, range: Range<usize>) -> bool {
+        let made = self.header.span.bytes.max(FILE_GROUPS_START + BLOCK as u64);
+        let end = usize::try_from(made).map_or(range.end, |made| made.min(range.end));
+        range.start.max(self.pieces.bytes) < end && !planted!(ShortFileIsTornEnd)
     }
 
     /// How many whole groups of this use of the file there are.

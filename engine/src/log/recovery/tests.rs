@@ -24,7 +24,8 @@ impl Writer {
     fn new(file_sequence: u64, after: Option<&Group>) -> Writer {
         let lineage = Lineage { journal: [1; 16], file_sequence, incarnation: 100 + file_sequence };
         let (last_sequence, last_crc) = after.map_or((0, 0), |group| (group.place.sequence, group.crc));
-        Writer { header: FileHeader { lineage, last_sequence, last_crc, synced_up_to: 0 }, groups: Vec::new() }
+        let header = FileHeader { lineage, last_sequence, last_crc, synced_up_to: 0, span: FileSpan::default() };
+        Writer { header, groups: Vec::new() }
     }
 
     /// A group with these entries, made when those up to `synced_up_to` were durable.

@@ -84,6 +84,14 @@ pub(super) struct Walk {
     pub(super) last_crc: u32,
 }
 
+impl Walk {
+    /// Groups may have followed the last one that counts, and nothing says what they held.
+    pub(super) fn lose_end(&mut self) {
+        self.unknown.push(self.last_sequence + 1);
+        self.corrupt_groups += 1;
+    }
+}
+
 /// A group that counts.
 pub(super) struct Accepted {
     pub(super) sequence: u64,
@@ -148,10 +156,9 @@ pub(super) async fn walk(
     {
         tracing::error!(
             name = end.file.name,
-            "the journal's last group cannot be read: nobody knows whether it was synced"
+            "the journal's end cannot be read, or is cut off: nobody knows what was synced there"
         );
-        walker.found.unknown.push(walker.found.last_sequence + 1);
-        walker.found.corrupt_groups += 1;
+        walker.found.lose_end();
     }
     files.iter().for_each(|file| file.pieces.rest());
     Ok(walker.found)
@@ -212,16 +219,18 @@ impl<'a> Walker<'a> {
             position = at + group.bytes.len();
             self.accept(&group);
         }
+        self.end = Some(FileEnd { file, position });
         Ok(None)
     }
 
-    /// Whether a group may have stood at `end`, in blocks that cannot be read. A torn one can be, and is known by what it
-    /// says.
+    /// Whether a group may have stood at `end`, in blocks that cannot be read or are cut off. A torn one can be read, and is
+    /// known by what it says.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
         let here = end.file.pieces.at(end.position, BLOCK).await?;
         let begun = Group::begun(&here, end.file.header.lineage);
         let most = begun.map_or(BLOCK, |bytes| bytes.max(GROUP_BYTES + DIRECTORY_BYTES));
-        Ok(end.file.pieces.has_unreadable(end.position..end.position + most))
+        let range = end.position..end.position + most;
+        Ok(end.file.pieces.has_unreadable(range.clone()) || end.file.is_cut_off_in(range))
     }
 
     fn follows(&self, group: &Group) -> bool {

@@ -144,14 +144,7 @@ impl Walk {
         if offset <= self.offset || self.gaps == Gaps::Pass {
             return;
         }
-        if let Some(first_offset) = self.producers.first_open_offset() {
-            self.found.push(AbortedTransaction {
-                producer_id: AbortedTransaction::UNKNOWN,
-                first_offset,
-                last_offset: offset - 1,
-                last_stable_offset: first_offset,
-            });
-        }
+        self.found.extend(self.producers.first_open_offset().map(|first| AbortedTransaction::unknown(first, offset)));
         // What they write after the gap counts as a transaction's beginning, and so it is for who reads there.
         self.producers = ProducerStates::default();
         self.offset = offset;

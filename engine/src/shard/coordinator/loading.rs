@@ -103,16 +103,24 @@ impl Shard {
                 }
                 Ok(Found::Batches(_) | Found::TooLarge) => self.io.sleep(LOAD_PAUSE).await,
                 Ok(Found::Damaged) => {
-                    let end = log.borrow().damage_at(replay.offset).map_or(replay.offset + 1, |(_, end)| end);
-                    tracing::error!(partition = %id, from = replay.offset, to = end, "a coordinator's log is damaged");
-                    replay.offset = end;
+                    let end = reader::end_of_damage(&self.io, &log, &self.opened, replay.offset).await;
+                    let end = end.unwrap_or(0).max(replay.offset + 1);
+                    tracing::error!(
+                        partition = %id,
+                        from = replay.offset,
+                        to = end,
+                        "a coordinator's log is damaged, and what it said there is forgotten: groups may lack offsets, and \
+                         transactions may stay open (kafka-transactions find-hanging, abort)"
+                    );
+                    replay.pass_loss(end);
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound && tries >= LOAD_TRIES => {
                     let segments = log.borrow().segments().to_vec();
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);
                     tracing::error!(partition = %id, from = replay.offset, to = end, "a part of a coordinator's log is lost: {error}");
-                    (replay.offset, tries) = (end, 0);
+                    replay.pass_loss(end);
+                    tries = 0;
                 }
                 Err(error) => {
                     tries += 1;
@@ -147,6 +155,12 @@ impl Replay {
                 self.offset = batch.last_offset() + 1;
             }
         }
+    }
+
+    /// What lies before `end` is lost.
+    fn pass_loss(&mut self, end: i64) {
+        self.machine.replay_loss();
+        self.offset = end;
     }
 
     fn take_batch(&mut self, batch: &BatchView<'_>) {

@@ -429,6 +429,7 @@ impl<'a> Pass<'a> {
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
                     spend(&self.pace, batch.total_size()).await;
+                    self.throttle.step(batch.total_size()).await;
                     if batch.attributes().is_control() {
                         self.transactions.end(&batch);
                     } else if !self.transactions.is_aborted(&batch)
@@ -507,6 +508,7 @@ impl<'a> Pass<'a> {
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
                     spend(&self.pace, batch.total_size()).await;
+                    self.throttle.step(batch.total_size()).await;
                     let left = self.left(&batch).await?;
                     self.group.is_changed |= !matches!(left, Left::Whole);
                     let at = waiting.len();

@@ -1,7 +1,8 @@
 //! How fast a pass goes: within `log.cleaner.io.max.bytes.per.second`, and out of the way of producers.
 //!
 //! A core's shares divide its time, but not its disk. So a pass rests after each piece during which the journal was written. The
-//! rest grows with the time that the piece took, and thus with the disk's queue. A pass does not rest while records come to
+//! rest grows with the time that the piece took, and thus with the disk's queue. Nor do shares hold for the kernel's threads that
+//! end the journal's writes on the same processor: the next piece is gone through in steps, with a rest after each. A pass does not rest while records come to
 //! compacted logs faster than it works them off, for these logs would fill the disk.
 
 use std::io;
@@ -15,6 +16,8 @@ const RATE_IS_READ_EVERY: Duration = Duration::from_secs(1);
 const REST_PER_WORK: u32 = 7;
 /// The longest rest: a piece may have waited for a checkpoint, or for a disk that stalled.
 const LONGEST_REST: Duration = Duration::from_millis(100);
+/// Bytes of batches in a step: of small records some 0.2 ms of work.
+const STEP_BYTES: usize = 48 << 10;
 /// Bytes that a pass owes for each byte that comes to a compacted log. At the default dirty ratio it reads and writes four;
 /// twice that leaves room for logs that take several passes.
 const OWED_PER_BYTE: u64 = 8;
@@ -39,7 +42,12 @@ pub(super) struct Throttle<'a> {
     moved: Moved,
     /// The traffic at the end of the last piece.
     seen: Traffic,
-    piece_began: Instant,
+    /// Whether producers needed the disk during the last piece, and may have it.
+    gives_way: bool,
+    /// When the last rest or wait ended.
+    work_began: Instant,
+    /// What was gone through since the last step.
+    step_bytes: usize,
     /// What is to be read or written before the next rest.
     owed_bytes: u64,
 }
@@ -55,7 +63,16 @@ impl<'a> Throttle<'a> {
     /// The first piece begins now.
     pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> Traffic) -> Throttle<'a> {
         let moved = Moved { bytes: 0, bytes_per_second: 0.0, since: io.now() };
-        Throttle { io, traffic, moved, seen: traffic(), piece_began: io.now(), owed_bytes: 0 }
+        Throttle {
+            io,
+            traffic,
+            moved,
+            seen: traffic(),
+            gives_way: false,
+            work_began: io.now(),
+            step_bytes: 0,
+            owed_bytes: 0,
+        }
     }
 
     /// Counts a piece of so many bytes, and waits until the next may begin.
@@ -65,17 +82,32 @@ impl<'a> Throttle<'a> {
     pub(super) async fn admit(&mut self, bytes: usize) -> io::Result<()> {
         self.give_way(bytes as u64).await;
         self.keep_to_rate(bytes as u64).await?;
-        self.piece_began = self.io.now();
+        self.work_began = self.io.now();
         Ok(())
+    }
+
+    /// Counts a batch of a piece that is gone through.
+    pub(super) async fn step(&mut self, bytes: usize) {
+        self.step_bytes += bytes;
+        if self.step_bytes >= STEP_BYTES {
+            self.step_bytes = 0;
+            self.rest().await;
+        }
     }
 
     async fn give_way(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.seen, (self.traffic)());
         let dirtied_bytes = self.seen.dirtied_bytes - before.dirtied_bytes;
         self.owed_bytes = (self.owed_bytes + OWED_PER_BYTE * dirtied_bytes).saturating_sub(bytes);
-        if self.seen.journal_bytes > before.journal_bytes && self.owed_bytes == 0 {
-            let took = self.io.now().since(self.piece_began);
+        self.gives_way = self.seen.journal_bytes > before.journal_bytes && self.owed_bytes == 0;
+        self.rest().await;
+    }
+
+    async fn rest(&mut self) {
+        if self.gives_way {
+            let took = self.io.now().since(self.work_began);
             self.io.sleep((took * REST_PER_WORK).min(LONGEST_REST)).await;
+            self.work_began = self.io.now();
         }
     }
 

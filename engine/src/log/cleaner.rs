@@ -334,10 +334,10 @@ impl<'a> Pass<'a> {
     pub(crate) async fn begin(means: &'a Means<'a>, log: &'a SharedLog, plan: Plan) -> io::Result<Pass<'a>> {
         let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
         let (start, end) = (first.base_offset, last.end_offset);
-        directory::check(means.io, log).await?;
         if plan.dirty_from.is_some() && !planted!(HolesAfterThePass) {
             log.borrow_mut().expect_holes(end);
         }
+        directory::check(means.io, log).await?;
         let aborted = reader::aborted_transactions(means.io, log, means.opened, start, end).await?;
         let mut pass = Pass {
             means,

@@ -103,11 +103,10 @@ impl Recovered {
         self.journals.iter().all(|journal| !journal.has_checkpoint)
     }
 
-    /// Whether it is known which segments the partition has, if any. A journal that has lost its checkpoint tells of the newest
-    /// records alone.
-    pub(crate) fn knows_segments_of(&self, id: PartitionId) -> bool {
-        let has_lost_one = self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
-        self.logs.get(&id).is_some_and(|log| !has_lost_one || log.record.drained_end_offset > 0)
+    /// Whether no checkpoint says that the partition has segments, while a journal's files are there without one.
+    pub(crate) fn may_have_lost_segments_of(&self, id: PartitionId) -> bool {
+        let lacks_one = self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
+        lacks_one && self.logs.get(&id).is_none_or(|log| log.record.drained_end_offset == 0)
     }
 }
 

@@ -167,8 +167,9 @@ impl Directories {
     /// Whether one is left out after a start that was cut off: any journal may be the only one that knows a log then. One that is
     /// given may be missing by its id alone, for that start may not have come to write it.
     pub(super) fn is_left_out_too_early(&self) -> bool {
-        let is_given = |path: &String| self.wanted[0].directories.values().any(|given| given == path);
-        self.said.iter().flatten().any(|said| said.is_starting) && !self.missing.iter().all(is_given)
+        let given = &self.wanted[0].directories;
+        let mut used = self.said.iter().flatten().filter(|said| said.is_starting).flat_map(|said| &said.directories);
+        used.any(|(id, path)| !given.contains_key(id) && !given.values().any(|given| given == path))
     }
 
     /// The files of those that do not say whose they are.

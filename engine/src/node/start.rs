@@ -19,7 +19,7 @@ use super::data_dir::{
 };
 use super::losses::Losses;
 use super::meta_properties::Directories;
-use super::strays::{Places, Survey};
+use super::strays::{LostJournals, Places, Survey};
 use super::{StartError, identity};
 use crate::accounts::{most_partitions, most_setting_bytes};
 use crate::controller::Bounds;
@@ -87,8 +87,12 @@ impl Core {
         if !config.accept_loss {
             losses.refusal?;
         }
-        let lacks_journals = losses.lacks_journals && !config.accept_loss;
-        let places = survey.remove_strays(lacks_journals).await.map_err(StartError::io(cannot_look))?;
+        let journals = match (losses.lacks_journals, config.accept_loss) {
+            (false, _) => LostJournals::None,
+            (true, false) => LostJournals::ToBeRestored,
+            (true, true) => LostJournals::Accepted,
+        };
+        let places = survey.remove_strays(journals).await.map_err(StartError::io(cannot_look))?;
         directories.note_start(io, data_dirs).await;
         self.hand_out(recovered, &image, &places, directories).await?;
         // Held for as long as the process lives.

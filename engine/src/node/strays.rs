@@ -48,6 +48,15 @@ enum Fate {
     LacksJournal(PartitionId),
 }
 
+/// Whether journals, or their checkpoints, may be missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LostJournals {
+    None,
+    ToBeRestored,
+    /// By the operator.
+    Accepted,
+}
+
 /// One of two directories of a partition. The newer has more of its segments, and else has been moved more often.
 struct Rival {
     /// Those that are known, and there. Each has all of them, unless somebody has meddled.
@@ -128,9 +137,9 @@ impl<'a> Survey<'a> {
     /// lost the only groups that named a partition: what its directory holds stays as it is, and the log begins anew in another.
     ///
     /// # Errors
-    /// If no journal knows of what a directory holds and `lacks_journals`, which can be restored then; or if two directories both
+    /// If no journal knows of what a directory holds and lost `journals` are to be restored; or if two directories both
     /// could be a partition's.
-    pub(super) async fn remove_strays(&self, lacks_journals: bool) -> io::Result<Places> {
+    pub(super) async fn remove_strays(&self, journals: LostJournals) -> io::Result<Places> {
         let (mut places, lost) = (Places::default(), self.lost());
         if lost > 0 {
             tracing::error!(
@@ -142,17 +151,17 @@ impl<'a> Survey<'a> {
             for directory in directories {
                 match self.known(directory) {
                     Some(id) => self.note(&mut places, id, number, directory).await?,
-                    None => self.judge(&mut places, number, directory, lacks_journals).await?,
+                    None => self.judge(&mut places, number, directory, journals).await?,
                 }
             }
         }
         Ok(places)
     }
 
-    async fn judge(&self, places: &mut Places, number: usize, directory: &str, lacks_journals: bool) -> io::Result<()> {
+    async fn judge(&self, places: &mut Places, number: usize, directory: &str, lost: LostJournals) -> io::Result<()> {
         let (io, data_dir) = (self.io, &self.data_dirs[number]);
         let dir = data_dir.join(directory);
-        let look = async || fate(io, &dir, directory, self.recovered, self.image).await;
+        let look = async || fate(io, &dir, directory, self.recovered, self.image, lost != LostJournals::None).await;
         let removed = match despite_lacks(io, "the look at a partition's directory", look).await {
             Ok(Fate::Stays) => return Ok(()),
             Ok(Fate::IsOf(id)) => return self.note(places, id, number, directory).await,
@@ -162,7 +171,7 @@ impl<'a> Survey<'a> {
             }
             Ok(Fate::LacksJournal(id)) => {
                 let other = data_dir.join(other_name(id));
-                if lacks_journals || dir == other {
+                if lost == LostJournals::ToBeRestored || dir == other {
                     return Err(lost_journal(&dir));
                 }
                 directory::make_at(io, &other, id).await?;
@@ -272,7 +281,14 @@ impl<'a> Survey<'a> {
     }
 }
 
-async fn fate(io: &Io, dir: &Path, name: &str, recovered: &Recovered, image: &MetadataImage) -> io::Result<Fate> {
+async fn fate(
+    io: &Io,
+    dir: &Path,
+    name: &str,
+    recovered: &Recovered,
+    image: &MetadataImage,
+    lacks_journals: bool,
+) -> io::Result<Fate> {
     if name.starts_with(DOOMED) {
         return Ok(Fate::GoesOn);
     }
@@ -286,11 +302,13 @@ async fn fate(io: &Io, dir: &Path, name: &str, recovered: &Recovered, image: &Me
     let contents = Contents::of(io, dir).await?;
     let is_named_after =
         |id: PartitionId| name == other_name(id) || usual_name(image, id).is_some_and(|usual| usual == name);
+    let is_unknown =
+        |id| !recovered.logs.contains_key(&id) || lacks_journals && recovered.may_have_lost_segments_of(id);
     Ok(match owner_of(name, &contents, recovered, image) {
         Owner::Known(id) if !is_named_after(id) || contents.label.is_of_another(id) => {
             Fate::StaysFor("its partition.metadata names a partition whose directory has another name".to_owned())
         }
-        Owner::Known(id) if contents.has_records && !recovered.knows_segments_of(id) => Fate::LacksJournal(id),
+        Owner::Known(id) if contents.has_records && is_unknown(id) => Fate::LacksJournal(id),
         Owner::Known(id) => Fate::IsOf(id),
         // Only a deletion gives such a name.
         Owner::Gone(_) if deleted_topic(name).is_some() => Fate::GoesOn,

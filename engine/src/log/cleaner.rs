@@ -603,7 +603,8 @@ impl<'a> Pass<'a> {
         }
         let is_over = is_over || planted!(MarkerBeforeItsData);
         if is_over && self.is_due(batch) {
-            if aborted.is_some() && !planted!(AbortNotCounted) || planted!(CommitCounted) {
+            let counts = aborted.is_some() || planted!(CommitCounted);
+            if counts && !planted!(AbortNotCounted) {
                 self.group.gone = batch.last_offset() + 1;
             }
             return Ok(Left::Nothing);

@@ -255,7 +255,10 @@ impl<'a> Survey<'a> {
                 format!("{} and {} {what}", one.display(), other.display()),
             ));
         }
-        if (age(&rivals[0]) < age(&rivals[1])) != planted!(OlderDirectoryWins) {
+        if age(&rivals[0]) < age(&rivals[1]) {
+            rivals.reverse();
+        }
+        if planted!(OlderDirectoryWins) {
             rivals.reverse();
         }
         let [(newer, of_newer), (older, of_older)] = rivals;

@@ -11,23 +11,6 @@ use wire::protocol::messages::{CreateTopicsRequest, FetchRequest, MetadataReques
 use wire::protocol::{ApiKey, Encoder, Message, Records, Request, RequestHeader};
 use wire::record::{BatchBuilder, Codec};
 
-#[cfg(feature = "files")]
-#[allow(dead_code, reason = "the tests of nodes use the rest")]
-#[path = "../tests/node/broker.rs"]
-mod broker;
-#[cfg(feature = "files")]
-#[allow(dead_code, reason = "the tests of nodes use the rest")]
-#[path = "../tests/node/committed.rs"]
-mod committed;
-#[cfg(feature = "files")]
-#[allow(dead_code, reason = "the tests of nodes use the rest")]
-#[path = "../tests/node/test_node.rs"]
-mod test_node;
-#[cfg(feature = "files")]
-#[allow(dead_code, reason = "the tests of nodes use the rest")]
-#[path = "../tests/node/written.rs"]
-mod written;
-
 const NOW: i64 = 1_700_000_000_000;
 
 fn main() -> std::io::Result<()> {
@@ -44,23 +27,15 @@ fn save(folder: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     std::fs::write(PathBuf::from(folder).join(name), bytes)
 }
 
-/// Of each kind of `targets/file.rs` the first that a node leaves, without its last zeros.
+/// The file of each kind of `targets/file.rs`, without its last zeros.
 #[cfg(feature = "files")]
 fn files(folder: &Path) -> std::io::Result<()> {
-    let endings = [".log", ".index", ".txnindex", ".producers", ".journal", "-a", "/log-a"];
-    for (way, is_clean) in [("stopped", true), ("killed", false)] {
-        let left = written::left(1, is_clean, 300);
-        for (kind, ending) in endings.iter().enumerate() {
-            let is_meant = |path: &&PathBuf| {
-                let path = path.to_string_lossy();
-                path.ends_with(ending) && (*ending != "-a" || path.contains("checkpoint"))
-            };
-            let files = left.files.iter().filter(|(path, _)| is_meant(path));
-            let Some((_, content)) = files.max_by_key(|(_, content)| content.iter().any(|byte| *byte != 0)) else { continue };
-            let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-            let input = [&[kind as u8], &content[..used]].concat();
-            save(folder, &format!("{}-{way}", ending.trim_start_matches(['.', '/', '-'])), &input)?;
-        }
+    let directory = corelog_fuzz::Directory::of_killed_node();
+    for (kind, (name, _)) in (0..).zip(corelog_fuzz::KINDS) {
+        let content = directory.content(kind);
+        let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        // An entry may end in zeros, and all checksums are.
+        save(folder, name, &[&[kind], &content[..content.len().min(used + 64)]].concat())?;
     }
     Ok(())
 }

@@ -69,14 +69,15 @@ impl Run {
         if crc32c::crc32c(body) != crc.get_u32_le() {
             return None;
         }
-        Some(Run {
+        let run = Run {
             base_offset: body.get_i64_le(),
             end_offset: body.get_i64_le(),
             position: body.get_u64_le(),
             length: body.get_u32_le(),
             crc: body.get_u32_le(),
             max_timestamp: body.get_i64_le(),
-        })
+        };
+        run.position.checked_add(run.length.into()).map(|_| run)
     }
 }
 

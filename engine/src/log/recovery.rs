@@ -364,7 +364,7 @@ fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHead
 fn header_before(first: GroupPlace) -> FileHeader {
     FileHeader {
         lineage: first.lineage,
-        last_sequence: first.sequence - 1,
+        last_sequence: first.sequence.saturating_sub(1),
         last_crc: first.previous_crc,
         synced_up_to: first.synced_up_to,
         span: FileSpan::default(),

@@ -28,6 +28,7 @@
 #   SECONDS_EACH, WARMUP_EACH, ROUNDS  of each run (5, 2, 2; with BASE or AGED 8 rounds)
 #   KAFKA_LIBS   folder of Kafka 4.1's jars; without it they are fetched once through Maven
 #   GB, KEYS     what restart, upkeep and compaction write (10, 10 000 000)
+#   TRACE=1      upkeep also tells where requests waited, by the kernel's events (perf, tracefs, root)
 #   MEMORY       --memory of the broker (its default; Kafka has 1 GiB of heap, and the page cache beside it)
 #   NICE         nice level of brokers and loadgen alike, such as -15 on a machine with other work (0)
 #   QUIET_WAIT   seconds to wait before each run for others on the machine to be quiet (15)

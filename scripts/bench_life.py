@@ -1,9 +1,9 @@
 """The workloads of bench.sh, which see, for logs that have grown old: restarts, retention and compaction."""
 
-import contextlib, csv, os, random, statistics, sys, time
+import collections, contextlib, csv, os, random, statistics, sys, time
 from pathlib import Path
 
-import bench, bench_pairs
+import bench, bench_pairs, bench_trace
 from bench import OUT, PRODUCE, ROUNDS, SECONDS, WARMUP
 
 sys.path.append(str(Path(__file__).resolve().parent / "faults"))
@@ -22,6 +22,9 @@ COMPACT = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
 PATIENCE = 1800
 # A cleaner has done when its broker has used no more than so many processor seconds in so many seconds.
 SETTLED_CPU, SETTLED = 0.5, 10
+# A run is calm if the hypervisor has kept the processors from it for no more than this part of the time: beyond, p99 is its.
+CALM = 0.01
+TRACE = bool(os.environ.get("TRACE"))
 
 
 def save(name, rows):
@@ -171,24 +174,40 @@ def restart():
 
 def upkeep(results):
     """Latency at half of what the slower broker takes, without retention and compaction and with both at work."""
-    brokers, left = with_upkeep(), {}
+    brokers, runs, traces = with_upkeep(), [], []
     try:
         for broker in brokers:
             broker.start()
         rate = min(most_records_per_s(broker) for broker in brokers) / 2
         for number in range(1, ROUNDS + 1):
             for broker in brokers:
-                left.setdefault(broker.name, []).append(upkeep_round(results, broker, number, rate))
+                runs += upkeep_round(results, broker, number, rate, traces)
     finally:
         for broker in brokers:
             broker.stop()
     results.save()
-    rows = [["broker", "records_per_s", "quiet_p99_ms", "busy_p99_ms", "busy_to_quiet", "low", "high", "least_backlog_left"]]
-    for name in left:
-        ways = [f"{name}-quiet", f"{name}-busy"]
-        rows.append([name, round(rate), *(round(results.median("upkeep", way, "p99_ms"), 2) for way in ways),
-                     *ratio(results, "upkeep", "p99_ms", *reversed(ways)), round(min(left[name]), 2)])
+    save("upkeep-runs", [Run._fields, *runs])
+    if traces:
+        save("upkeep-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
+    rows = [["broker", "records_per_s", "quiet_p99_ms", "busy_p99_ms", "busy_to_quiet", "low", "high", "least_backlog_left",
+             "calm_quiet_runs", "their_p99_ms", "calm_busy_runs", "their_p99_ms"]]
+    for broker in brokers:
+        ways, calm = [f"{broker.name}-quiet", f"{broker.name}-busy"], []
+        for way in ways:
+            found = [run.p99_ms for run in runs if run.name == way and run.stolen <= CALM]
+            calm += [len(found), round(statistics.median(found), 2) if found else ""]
+        rows.append([broker.name, round(rate), *(round(results.median("upkeep", way, "p99_ms"), 2) for way in ways),
+                     *ratio(results, "upkeep", "p99_ms", *reversed(ways)),
+                     min(run.backlog_left for run in runs if run.name in ways), *calm])
     save("upkeep", rows)
+
+
+Run = collections.namedtuple("Run", "name round p99_ms stolen backlog_left")
+
+
+def stolen_seconds():
+    """Of each processor, in the mean, since the machine started."""
+    return int(Path("/proc/stat").read_text().split()[8]) / bench.TICKS / bench.CPUS
 
 
 def most_records_per_s(broker):
@@ -199,13 +218,14 @@ def most_records_per_s(broker):
     return report["records_per_s"]
 
 
-def upkeep_round(results, broker, number, rate):
-    """A quiet run and a busy one. Gives the part of the cleaner's backlog that is left: above 0.5 it had work to the end."""
+def upkeep_round(results, broker, number, rate, traces):
+    """A quiet run and a busy one. If more than half of the cleaner's backlog is left, it had work to the end."""
     run = f"{PRODUCE['large']} --rate {rate:.0f} --arrival poisson --duration {2 * SECONDS} --warmup {WARMUP}"
     short = "--topic-config retention.bytes=33554432 --topic-config segment.bytes=16777216"
     client, backlog, topics = wire.Client(broker.port), f"backlog-{number}", []
-    fill(broker, backlog, GB / 10, f"--create 4 --keys {KEYS // 100} --topic-config segment.bytes=67108864", record_bytes=100)
-    size = stored(broker, backlog)
+    # Logs so small that a run sees whole passes, and not only how the keys of the first are noted.
+    fill(broker, backlog, GB / 10, f"--create 48 --keys {KEYS // 100} --topic-config segment.bytes=8388608", record_bytes=100)
+    size, runs, trace = stored(broker, backlog), [], bench.DATA / "trace"
     for way, more in [("quiet", ""), ("busy", short)]:
         name = f"{broker.name}-{way}"
         topics.append(f"upkeep-{way}-{number}")
@@ -215,14 +235,21 @@ def upkeep_round(results, broker, number, rate):
             # Only now, for an attempt first waits until the machine is quiet.
             if way == "busy":
                 client.alter_topic(backlog, COMPACT)
+            began.update(at=time.monotonic(), stolen=stolen_seconds())
+            if TRACE and isinstance(broker, bench.Corelog):
+                began.update(trace=bench_trace.begin(trace, WARMUP, SECONDS))
             return [bench.loadgen(broker, "produce", topics[-1], f"{run} {more}", f"upkeep-{name}-{number}")]
 
+        began = {}
         reports, others = bench.attempt(start)
+        stolen = (stolen_seconds() - began["stolen"]) / (time.monotonic() - began["at"])
+        runs.append(Run(name, number, reports[0]["latency"]["p99_ms"], round(stolen, 3), round(stored(broker, backlog) / size, 2)))
+        if "trace" in began and began["trace"].wait() == 0:
+            traces += [[name, number, *row] for row in bench_trace.waits(trace)]
         results.add("upkeep", name, number, "produce", reports[0], round(others, 2))
-    left = stored(broker, backlog) / size
     for topic in [backlog, *topics]:
         broker.delete(topic)
-    return left
+    return runs
 
 
 def stored(broker, topic):

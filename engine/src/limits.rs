@@ -304,3 +304,9 @@ pub(crate) const PATTERN_BYTES: usize = 16 << 20;
 /// What it may take to compare a client's pattern with all names: ten thousand take an ordinary one some milliseconds, and one
 /// with counts of counts hours.
 pub const PATTERN_TIME: Duration = Duration::from_secs(2);
+
+/// Whether counting can have led to this offset or sequence, so that more may be added to it: at a billion a second it takes 146
+/// years. A file that says another is damaged, whatever its checksum.
+pub(crate) fn is_reachable(count: impl TryInto<u64>) -> bool {
+    count.try_into().is_ok_and(|count| count < 1 << 62)
+}

@@ -2,8 +2,7 @@
 //! scan of segments that a start and readers use.
 //!
 //! Holds: whatever is in a segment, an index, a journal, a checkpoint or the metadata log, nothing panics or takes memory out
-//! of proportion. The first byte chooses the file (`directory.rs`). Checksums are all 0 here (`crc32c`). A checkpoint is
-//! only decoded: one that passes its checksum is believed in how large other files are, and a forged one can ask for any memory.
+//! of proportion. The first byte chooses the file (`directory.rs`). Checksums are all 0 here (`crc32c`).
 #![no_main]
 
 use corelog_fuzz::Directory;
@@ -22,8 +21,6 @@ fuzz_target!(|data: &[u8]| {
         let data_dirs = ["/data".into()];
         let _ = inspect::dump(&io, &path, true, &mut show).await;
         let _ = inspect::checkpoints(&io, &data_dirs, &mut show).await;
-        if !path.to_string_lossy().contains("checkpoint") {
-            let _ = inspect::verify(&io, &data_dirs, false, &mut |_, _| {}, &mut show).await;
-        }
+        let _ = inspect::verify(&io, &data_dirs, false, &mut |_, _| {}, &mut show).await;
     });
 });

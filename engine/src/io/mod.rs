@@ -324,10 +324,14 @@ async fn uninterrupted<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T
     }
 }
 
+/// A longer read first asks how long its file is: its length may come from another file, and costs that much memory.
+const BELIEVED_READ_BYTES: usize = 8 << 20;
+
 impl File {
     /// Reads `len` bytes (whole blocks) at `position` (a whole block). Shorter only at the file's end.
     pub async fn read_at(&self, position: u64, len: usize) -> io::Result<Buffer> {
         assert_aligned(position, len);
+        let len = if len > BELIEVED_READ_BYTES { len.min(self.blocks_from(position).await?.max(BLOCK)) } else { len };
         let mut whole = self.read_blocks(position, len).await?;
         while whole.len() < len {
             // A short read may end inside a block; direct I/O goes on from that block's start.
@@ -359,7 +363,7 @@ impl File {
             Err(error) if fault::DiskFault::is_of_file(&error) => {}
             result => return result.map(|whole| (whole, unreadable)),
         }
-        let len = len.min(buffer::round_up(self.len().await?.saturating_sub(position) as usize));
+        let len = len.min(self.blocks_from(position).await?);
         let mut whole = Buffer::with_capacity(len);
         for block in (position..position + len as u64).step_by(BLOCK) {
             match self.read_patiently(io, block).await {
@@ -373,6 +377,11 @@ impl File {
             }
         }
         Ok((whole, unreadable))
+    }
+
+    /// Bytes of the blocks that the file has from there on.
+    async fn blocks_from(&self, position: u64) -> io::Result<usize> {
+        Ok(buffer::round_up(self.len().await?.saturating_sub(position) as usize))
     }
 
     async fn read_patiently(&self, io: &Io, block: u64) -> io::Result<Buffer> {

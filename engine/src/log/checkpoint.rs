@@ -18,6 +18,7 @@ use super::log_record::LogRecord;
 use crate::io::buffer::{BLOCK, Buffer, round_up};
 use crate::io::fault::{DiskFault, Lack};
 use crate::io::{BYTES_COPIED_PER_COST, File, Io, OpenMode, Pace};
+use crate::limits::is_reachable;
 use crate::protocol::Uuid;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
@@ -474,6 +475,9 @@ fn apply(contents: Option<Contents>, head: Head, mut body: &[u8], generation: u6
     let mut journal = [0; 16];
     body.try_copy_to_slice(&mut journal).ok()?;
     let (file_sequence, last_sequence) = (body.try_get_u64_le().ok()?, body.try_get_u64_le().ok()?);
+    if !is_reachable(file_sequence) || !is_reachable(last_sequence) {
+        return None;
+    }
     let start = ReplayStart { journal, file_sequence, last_sequence, is_end: head.flags & IS_END != 0, clock_s: 0 };
     let mut contents = contents.unwrap_or(Contents { generation, start, logs: BTreeMap::new() });
     contents.start = start;

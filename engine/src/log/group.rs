@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::PartitionId;
 use crate::io::buffer::{BLOCK, Buffer, round_up};
+use crate::limits::is_reachable;
 use crate::protocol::Uuid;
 use crate::record::batch::{WORTH_COMBINING, batches};
 use crate::record::crc::concatenated;
@@ -116,7 +117,7 @@ impl Entry {
         let mut topic_id = [0; 16];
         bytes.copy_to_slice(&mut topic_id);
         let id = PartitionId { topic_id: Uuid(topic_id), partition: bytes.get_i32_le() };
-        Some(Entry {
+        let entry = Entry {
             kind,
             id,
             ownership: bytes.get_u64_le(),
@@ -126,7 +127,9 @@ impl Entry {
             cut: if version > 2 { bytes.get_u32_le() } else { 0 },
             length: bytes.get_u32_le(),
             crc: bytes.get_u32_le(),
-        })
+        };
+        let goes_forward = (0..=entry.end_offset).contains(&entry.base_offset);
+        (goes_forward && is_reachable(entry.end_offset) && is_reachable(entry.ownership)).then_some(entry)
     }
 }
 
@@ -398,7 +401,8 @@ impl Header {
         let place = GroupPlace { lineage, sequence, synced_up_to, previous_crc: bytes.get_u32_le() };
         let (payload, entries, previous) = (bytes.get_u32_le(), bytes.get_u32_le(), bytes.get_u32_le());
         let fits = (HEADER_BYTES as u64 + u64::from(payload)) <= u64::from(total) && total as usize >= HEADER_BYTES;
-        fits.then_some(Header { version, crc, total, payload, entries, previous, place })
+        let is_possible = fits && is_reachable(sequence) && is_reachable(lineage.file_sequence);
+        is_possible.then_some(Header { version, crc, total, payload, entries, previous, place })
     }
 }
 
@@ -485,13 +489,14 @@ impl FileHeader {
         let mut journal = [0; 16];
         body.copy_to_slice(&mut journal);
         let lineage = Lineage { journal, file_sequence: body.get_u64_le(), incarnation: body.get_u64_le() };
-        Some(FileHeader {
+        let header = FileHeader {
             lineage,
             last_sequence: body.get_u64_le(),
             last_crc: body.get_u32_le(),
             synced_up_to: body.get_u64_le(),
             span: FileSpan::parse(&block[FILE_HEADER_BYTES..], crc).unwrap_or_default(),
-        })
+        };
+        (is_reachable(header.last_sequence) && is_reachable(lineage.file_sequence)).then_some(header)
     }
 }
 

@@ -7,6 +7,7 @@ use super::cleaner::Bounds;
 use super::leader_epochs::LeaderEpochs;
 use super::producer_changes::ProducerChanges;
 use super::segment::Segment;
+use crate::limits::is_reachable;
 use crate::protocol::Uuid;
 
 /// Everything that the journal after the checkpoint does not say again.
@@ -93,6 +94,9 @@ impl LogRecord {
         let damaged = (0..damaged).map(|_| range(bytes)).collect::<Option<_>>()?;
         let bounds = if version > 4 { Bounds::decode(bytes)? } else { Bounds::default() };
         let cut = if version > 5 { bytes.try_get_u32_le().ok()? } else { 0 };
+        if !is_reachable(log_start_offset) || !is_reachable(drained_end_offset) || !is_reachable(ownership) {
+            return None;
+        }
         Some(LogRecord {
             id,
             ownership,

@@ -8,6 +8,7 @@
 
 use bytes::{Buf, BufMut};
 
+use crate::limits::is_reachable;
 use crate::record::batch::BatchView;
 use crate::record::crc::concatenated;
 
@@ -77,7 +78,8 @@ impl Run {
             crc: body.get_u32_le(),
             max_timestamp: body.get_i64_le(),
         };
-        run.position.checked_add(run.length.into()).map(|_| run)
+        let has_end = run.position.checked_add(run.length.into()).is_some();
+        (has_end && is_reachable(run.base_offset) && is_reachable(run.end_offset)).then_some(run)
     }
 }
 

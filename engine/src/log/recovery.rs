@@ -36,6 +36,9 @@ use walk::{Accepted, DIRECTORY_BYTES, Drained, Lost, Walk};
 mod journal_file;
 mod walk;
 
+/// So many lost files of a journal are looked for: far more than it ever has.
+const MOST_MISSING_FILES: usize = 1 << 16;
+
 /// A log as it was found.
 #[derive(Debug)]
 pub(crate) struct RecoveredLog {
@@ -344,7 +347,7 @@ fn missing(files: &[JournalFile], contents: &[Contents]) -> BTreeSet<u64> {
     let Some(needed_from) = needed_from.filter(|_| !is_end) else { return BTreeSet::new() };
     let said = |file: &JournalFile| file.header.lineage.file_sequence + u64::from(file.header.span.is_followed);
     let last = files.iter().map(said).max().unwrap_or(needed_from);
-    (needed_from..=last).filter(|sequence| !there.contains(sequence)).collect()
+    (needed_from..=last).filter(|sequence| !there.contains(sequence)).take(MOST_MISSING_FILES).collect()
 }
 
 /// The file's header; or what its first group says, if both copies are lost, or are those of an earlier use of the

@@ -19,11 +19,14 @@ use super::transaction_index::{self, AbortedTransaction, IndexWrite, Loaded};
 use crate::io::buffer::{BLOCK, Buffer, round_down, round_up};
 use crate::io::fault::{DiskFault, Lack};
 use crate::io::{DiskSpace, File, Io, OpenMode};
-use crate::limits::{DISK_READ_BYTES, RUN_BYTES, SEGMENT_STEP, SMALLEST_SEGMENT, full_below};
+use crate::limits::{DISK_READ_BYTES, RUN_BYTES, SEGMENT_STEP, SMALLEST_SEGMENT, full_below, is_reachable};
 use crate::record::batch::{BatchError, BatchView, batches};
 
 /// What a file grows by ahead of its writes is no more than this part of what the disk has left.
 const AHEAD_PART_OF_FREE: u64 = 16;
+
+/// No segment is larger: `segment.bytes` and a batch's length are 31 bits each.
+const IMPOSSIBLE_BYTES: u64 = 1 << 33;
 
 /// Flags of a segment in a checkpoint.
 const IS_SEALED: u8 = 1;
@@ -186,7 +189,16 @@ impl Segment {
             NO_PRODUCERS => SavedProducers::None,
             _ => SavedProducers::InFile(bytes.try_get_u32_le().ok()?),
         };
-        Some(segment)
+        segment.is_possible().then_some(segment)
+    }
+
+    /// Whether a broker can have written this of a segment. Who reckons with its figures relies on it.
+    fn is_possible(&self) -> bool {
+        let is_within = |run: Run| run.end_position() <= self.size && run.end_offset <= self.end_offset;
+        is_reachable(self.base_offset)
+            && is_reachable(self.end_offset)
+            && self.size <= IMPOSSIBLE_BYTES
+            && self.open_run.is_none_or(is_within)
     }
 }
 
@@ -683,9 +695,11 @@ async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Op
         Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
         Err(error) => return Err(error),
     };
-    let mut runs = Vec::with_capacity(segment.runs as usize);
+    // One stands for all that lie beyond the file's end.
+    let entries = (segment.runs as usize).min(read.len() / ENTRY_BYTES + 1);
+    let mut runs = Vec::with_capacity(entries);
     let (mut position, mut offset) = (0, segment.base_offset);
-    for index in 0..segment.runs as usize {
+    for index in 0..entries {
         let entry = read.get(index * ENTRY_BYTES..).and_then(Run::decode);
         // The entries of a misplaced page may pass their checksums.
         let entry = entry.filter(|run| run.position >= position && run.end_position() <= segment.size);

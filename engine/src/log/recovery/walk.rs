@@ -77,7 +77,7 @@ pub(super) struct Walk {
     /// Of each partition the newest entry that is in a segment, and its group's sequence.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
     pub(super) lost: Vec<Lost>,
-    /// Sequences of corrupt groups of which nothing is known.
+    /// Sequences of corrupt groups of which nothing is known; of many in a row the last ones.
     pub(super) unknown: Vec<u64>,
     pub(super) corrupt_groups: u64,
     pub(super) last_sequence: u64,
@@ -262,7 +262,8 @@ impl<'a> Walker<'a> {
         let from = self.found.last_sequence + 1;
         let witness = witness.filter(|group| group.place.sequence == next);
         tracing::error!(from, next, "journal groups that had been synced are corrupt");
-        for sequence in from..next {
+        // Of those that are unknown only the last matters, and there may be any number.
+        for sequence in from.max(next.saturating_sub(2))..next {
             match witness.filter(|_| sequence + 1 == next) {
                 Some(_) if planted!(IgnorePreviousDirectory) => {}
                 Some(group) => {
@@ -280,7 +281,7 @@ impl<'a> Walker<'a> {
                 None => self.found.unknown.push(sequence),
             }
         }
-        self.found.corrupt_groups += next - from;
+        self.found.corrupt_groups = self.found.corrupt_groups.saturating_add(next - from);
         Ok(())
     }
 }

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Checks the protocols of engine/model in all of their states, within bounds, and that each planted error is found.
-#   scripts/models.sh             all, two minutes
-#   scripts/models.sh quick       without the runs of more than two million states, half a minute
-#   scripts/models.sh NAME        a model, one run or one planted error; `list` names them
+#   scripts/models.sh             all that end within a minute, a quarter of an hour together
+#   scripts/models.sh quick       those that end within seconds
+#   scripts/models.sh NAME        a model, one run or one planted error; `list` names them, also those that run by name alone
+#   scripts/models.sh random NAME a run of the model `replication` by random walks, such as rf3-deep
 set -euo pipefail
 cd "$(dirname "$0")/../engine/model"
 : "${CARGO:=cargo}"
@@ -15,9 +16,9 @@ case ${1:-all} in
 esac
 said=$(mktemp)
 trap 'rm -f "$said"' EXIT
-"$model" compaction "${1:-}" >"$said" &
+"$model" replication "${1:-}" >"$said" &
 failed=0
-"$model" truncation "${1:-}" || failed=1
+for name in truncation compaction founding; do "$model" "$name" "${1:-}" || failed=1; done
 wait $! || failed=1
 cat "$said"
 exit $failed

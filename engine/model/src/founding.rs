@@ -1,0 +1,637 @@
+//! How listed controllers found one cluster.
+//!
+//! | | rule |
+//! |---|---|
+//! | F0 | Identity (node id, random directory id, the list it was started with) is durable before the first byte is sent. A blank directory does not start with another list: empty it first. |
+//! | F1 | A hello carries ids, list, blank or founding record, the peer's nonce. Unequal lists between blank nodes: both say so and wait. |
+//! | F2 | The smallest listed id, blank, collects the directories of all listed nodes; then, with a nonce drawn after it knew them all, asks each again. Only if all answer "blank, same directory, same list" it stores P durably, then offers it. |
+//! | F3 | A blank node accepts P iff its (node, directory) is in P, the lists are equal, and the offer carries its current nonce: new at each start and at each answer in a second round. Stores, flushes, answers. Every live holder offers P to P's blank directories. A directory never holds a second P. |
+//! | F4 | A holder starts Raft at once, P's directories as voters. |
+//! | F5 | A blank listed node whose directory is not in P becomes a learner; F2 already keeps it from founding. |
+//! | F6 | `abandon-founding` only while all of P's nodes are heard, too few of its directories are left (another directory, or another P), and the own Raft log has no entry. New directory id. With an entry it is a lost quorum: `force-standalone`. |
+//! | F7 | After founding the list is an address hint. |
+//!
+//! Not covered: more than three nodes, and lists whose majorities do not meet. An old disk that comes back in a half-done founding
+//! splits it (`old-disk-returns-splits`).
+//!
+//! Abstractions, each of which only adds behaviours: a message once sent may be delivered at any later time
+//! and again, to whoever does not ask for its nonce; an answer in a confirming round counts from the moment it
+//! was made, an offer from when it was sent; crash and start are free. Directory ids are
+//! generations of a node's disk. Of Raft there is: a candidate needs votes of a majority of P's directories,
+//! its first entry goes to other holders, and it is committed when a majority of P's directories have it.
+
+use crate::{Run, Size};
+use stateright::{Model, Property};
+
+pub const N: usize = 3;
+const P: usize = 5; // foundings that a state can name
+const NONE: u8 = 9;
+const EVERYONE: u8 = 0b111;
+const ALONE: u8 = 0b100; // node 2 was given a list of its own
+
+pub mod bug {
+    crate::bugs! {
+        0 STALE_HELLO "stale-hello" "as proposed: a blank hello counts whenever it was sent";
+        1 ONE_ROUND "one-round" "hellos are fresh for the founder's process, but not asked for anew once all are known";
+        2 OFFER_EARLY "offer-before-durable" "F2: the founder acts on P before P is durable";
+        3 BY_NODE "accept-by-node" "F3: a node accepts P if its node id is named, whatever its directory";
+        4 LISTS "lists-not-compared" "F1: lists are not compared";
+        5 HOLDER_ACCEPTS "holder-accepts" "F3: a holder without an entry accepts another founding";
+        6 NO_REOFFER "founder-alone-offers" "F3: only the founder's own directory offers P";
+        7 ABANDON_UNCHECKED "abandon-unchecked" "F6: abandoned although P's directories still make a majority";
+        8 ABANDON_KEEPS "abandon-keeps-directory" "F6: the directory id stays";
+        9 ABANDON_ENTRY "abandon-with-entry" "F6 as proposed: refused only where the commit is known, not where an entry is";
+        10 MAJORITY "found-with-majority" "F2: blank hellos of a majority of the list suffice";
+        11 IDENTITY "identity-not-durable" "F0: a crash of a blank node loses its directory id";
+        14 OLD_DISK "old-disk-returns" "a fault outside F0-F7: a disk that was replaced comes back";
+        13 LATE_OFFER "late-offer" "F3 as proposed: an offer is accepted whenever it was sent, also by a disk that is gone";
+        12 SEEN_LOSS "abandon-without-all-heard" "F6: a directory that is not heard counts as lost";
+    }
+}
+use bug::*;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Cfg {
+    name: &'static str,
+    disks: u8,     // disks replaced in all
+    foundings: u8, // at most this many are created
+    gone: bool,    // the node with the smallest id may be lost for good
+    lists: bool,   // node 2 may have another list
+    live: bool,
+    returns: bool,    // a disk that was replaced may come back
+    split_only: bool, // look for two clusters alone
+    bugs: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct Node {
+    disk: u8,  // directory id
+    list: u8,  // bound to the directory (F0)
+    holds: u8, // founding + 1
+    entry: bool,
+    up: bool,
+    gone: bool,
+    offered: u8, // foundings offered under this node's nonce: a new one at each start and each confirming answer
+    volatile: bool, // planted: P is not flushed yet
+    held: u8,    // ghost: what this directory held first
+    newest: u8,
+    old: Option<(u8, u8, bool, u8)>, // the disk that was replaced: its disk, holds, entry, held
+    said: u8,                        // directories of this node that said a blank hello
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct Founding {
+    list: u8,
+    dirs: [u8; N],
+    committed: bool,
+    quorum: u8, // ghost: who had the entry when it was committed
+    lost: u8,   // ghost: whose disk was replaced
+    left: u8,   // ghost: who abandoned it
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct State {
+    node: [Node; N],
+    founding: [Founding; P],
+    created: u8,
+    disks: u8,
+    // The founder's process (node 0; a list of one needs none).
+    heard: [u8; N],
+    round: bool,
+    fresh: u8,
+    split: bool,
+    forgotten: bool,
+    two: bool,
+    foreign: bool,
+    operator: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Act {
+    Start(u8),
+    Crash(u8),
+    Replace(u8, u8),
+    Return(u8),
+    Gone,
+    Hear(u8, u8),
+    Round,
+    Confirm(u8),
+    Refused(u8),
+    Found(u8),
+    Flush(u8),
+    Offer(u8, u8),
+    Accept(u8, u8),
+    Lead(u8),
+    Append(u8, u8),
+    Abandon(u8),
+}
+
+fn nodes(mask: u8) -> impl Iterator<Item = usize> {
+    (0..N).filter(move |&n| mask & (1 << n) != 0)
+}
+fn ignore(_: bool) {}
+fn majority(list: u8) -> u32 {
+    list.count_ones() / 2 + 1
+}
+
+impl Cfg {
+    fn bug(&self, b: u64) -> bool {
+        self.bugs & b != 0
+    }
+
+    /// The node is the voter that P names at this place.
+    fn is_named(&self, s: &State, p: usize, n: usize) -> bool {
+        let f = &s.founding[p];
+        f.list & (1 << n) != 0 && (f.dirs[n] == s.node[n].disk || self.bug(BY_NODE))
+    }
+
+    fn holders(&self, s: &State, p: usize) -> impl Iterator<Item = usize> {
+        let (me, s) = (*self, *s);
+        nodes(s.founding[p].list).filter(move |&n| s.node[n].holds == p as u8 + 1 && me.is_named(&s, p, n))
+    }
+
+    /// Directories of P that hold it or may still come to.
+    fn possible(&self, s: &State, p: usize) -> u32 {
+        let open = |&n: &usize| {
+            let node = &s.node[n];
+            let heard = node.up || !self.bug(SEEN_LOSS);
+            heard && (!node.up || s.founding[p].dirs[n] == node.disk && (node.holds == 0 || node.holds == p as u8 + 1))
+        };
+        nodes(s.founding[p].list).filter(open).count() as u32
+    }
+
+    /// As [`Cfg::possible`], knowing all disks: what is true, not what is heard.
+    fn truly_possible(&self, s: &State, p: usize) -> u32 {
+        let open = |&n: &usize| {
+            self.is_named(s, p, n) && !s.node[n].gone && (s.node[n].holds == 0 || s.node[n].holds == p as u8 + 1)
+        };
+        nodes(s.founding[p].list).filter(open).count() as u32
+    }
+
+    fn new_directory(&self, s: &mut State, n: usize) {
+        let old = s.node[n];
+        let newest = old.newest + 1;
+        s.node[n] = Node { disk: newest, newest, list: old.list, said: old.said, old: old.old, ..Node::default() };
+        self.forget(s, n);
+    }
+
+    /// The process's memory is gone.
+    fn forget(&self, s: &mut State, n: usize) {
+        if n == 0 {
+            (s.heard, s.round, s.fresh) = ([NONE; N], false, 0);
+        }
+    }
+
+    fn say_hello(&self, s: &mut State, n: usize) {
+        if s.node[n].holds == 0 {
+            s.node[n].said |= 1 << s.node[n].disk;
+        }
+    }
+
+    fn hold(&self, s: &mut State, n: usize, p: usize) {
+        let node = &mut s.node[n];
+        s.two |= node.held != 0 && node.held != p as u8 + 1;
+        (node.holds, node.held, node.offered) = (p as u8 + 1, p as u8 + 1, 0);
+        self.forget(s, n);
+    }
+
+    fn settle(&self, s: &mut State) {
+        for p in 0..s.created as usize {
+            let quorum = self.holders(s, p).filter(|&n| s.node[n].entry).fold(0u8, |m, n| m | 1 << n);
+            if !s.founding[p].committed && quorum.count_ones() >= majority(s.founding[p].list) {
+                (s.founding[p].committed, s.founding[p].quorum) = (true, quorum);
+                // F-safety: another founding that was committed is excused only if every disk that committed it is lost.
+                let lives = |f: &Founding| f.committed && f.list == s.founding[p].list && f.quorum & !f.lost != 0;
+                s.split |= (0..s.created as usize).any(|o| o != p && lives(&s.founding[o]));
+            }
+        }
+    }
+
+    fn step(&self, last: &State, a: Act) -> Option<State> {
+        let mut s = *last;
+        let up = |n: usize| last.node[n].up;
+        match a {
+            Act::Start(n) => {
+                let n = n as usize;
+                if up(n) || s.node[n].gone {
+                    return None;
+                }
+                s.node[n].up = true;
+                self.say_hello(&mut s, n);
+            }
+            Act::Crash(n) => {
+                let n = n as usize;
+                if !up(n) {
+                    return None;
+                }
+                (s.node[n].up, s.node[n].offered) = (false, 0);
+                self.forget(&mut s, n);
+                if s.node[n].volatile {
+                    (s.node[n].holds, s.node[n].entry, s.node[n].volatile) = (0, false, false);
+                }
+                if self.bug(IDENTITY) && s.node[n].holds == 0 {
+                    if s.node[n].newest >= 3 {
+                        return None;
+                    }
+                    self.new_directory(&mut s, n);
+                }
+            }
+            Act::Replace(n, list) => {
+                let n = n as usize;
+                if s.node[n].gone || s.disks == 0 {
+                    return None;
+                }
+                s.disks -= 1;
+                let of = |f: &&mut Founding| f.dirs[n] == last.node[n].disk && f.list & (1 << n) != 0;
+                s.founding[..last.created as usize].iter_mut().filter(of).for_each(|f| f.lost |= 1 << n);
+                self.new_directory(&mut s, n);
+                s.node[n].list = list;
+                let was = last.node[n];
+                s.node[n].old = self.returns.then_some((was.disk, was.holds, was.entry, was.held));
+            }
+            Act::Return(n) => {
+                let n = n as usize;
+                let (disk, holds, entry, held) = s.node[n].old.take()?;
+                for f in &mut s.founding[..last.created as usize] {
+                    if f.dirs[n] == last.node[n].disk {
+                        f.lost |= 1 << n;
+                    } else if f.dirs[n] == disk {
+                        f.lost &= !(1 << n);
+                    }
+                }
+                let newest = last.node[n].newest;
+                s.node[n] = Node {
+                    disk,
+                    holds,
+                    entry,
+                    held,
+                    newest,
+                    list: last.node[n].list,
+                    said: last.node[n].said,
+                    ..Node::default()
+                };
+                self.forget(&mut s, n);
+            }
+            Act::Gone => {
+                if s.node[0].gone {
+                    return None;
+                }
+                (s.node[0].up, s.node[0].gone) = (false, true);
+                self.forget(&mut s, 0);
+            }
+            // The first round: from whenever. Lists are compared (F1).
+            Act::Hear(n, disk) => {
+                let (n, f) = (n as usize, s.node[0]);
+                let now = up(n) && s.node[n].holds == 0 && s.node[n].disk == disk;
+                let known = s.node[n].said & (1 << disk) != 0 && (now || !self.bug(ONE_ROUND));
+                let same = s.node[n].list == f.list || self.bug(LISTS);
+                if !f.up || f.holds != 0 || f.list & (1 << n) == 0 || !known || !same || s.heard[n] == disk {
+                    return None;
+                }
+                (s.heard[n], s.round, s.fresh) = (disk, false, 0);
+            }
+            // The second: a new nonce, once all directories are known.
+            Act::Round => {
+                let f = s.node[0];
+                let heard = nodes(f.list).filter(|&n| n != 0 && s.heard[n] != NONE).count() as u32 + 1;
+                let enough = if self.bug(MAJORITY) { majority(f.list) } else { f.list.count_ones() };
+                if !f.up || f.holds != 0 || s.round || heard < enough {
+                    return None;
+                }
+                (s.round, s.fresh) = (true, 0);
+            }
+            Act::Confirm(n) => {
+                let n = n as usize;
+                let ok = up(n) && s.node[n].holds == 0 && s.node[n].disk == s.heard[n];
+                if !s.round || !ok || s.fresh & (1 << n) != 0 {
+                    return None;
+                }
+                s.fresh |= 1 << n;
+                s.node[n].offered = 0;
+            }
+            Act::Refused(n) => {
+                let n = n as usize;
+                if !s.round || !up(n) || s.node[n].holds == 0 && s.node[n].disk == s.heard[n] || s.heard[n] == NONE {
+                    return None;
+                }
+                (s.heard[n], s.round, s.fresh) = (NONE, false, 0);
+            }
+            Act::Found(n) => {
+                let (n, f) = (n as usize, s.node[n as usize]);
+                let others = f.list & !(1 << n);
+                let heard = nodes(others).filter(|&o| s.heard[o] != NONE).fold(0u8, |m, o| m | 1 << o);
+                let ready = if self.bug(STALE_HELLO | ONE_ROUND) {
+                    heard == others
+                } else {
+                    s.round && s.fresh == others || others == 0
+                };
+                let ready = ready || self.bug(MAJORITY) && s.round && s.fresh.count_ones() + 1 >= majority(f.list);
+                if !f.up || f.holds != 0 || n != f.list.trailing_zeros() as usize || !ready || s.created as usize == P {
+                    return None;
+                }
+                let p = s.created as usize;
+                let mut dirs = [NONE; N];
+                nodes(others)
+                    .filter(|&o| !self.bug(MAJORITY) || s.fresh & (1 << o) != 0)
+                    .for_each(|o| dirs[o] = s.heard[o]);
+                dirs[n] = f.disk;
+                s.foreign |= nodes(others).any(|o| dirs[o] == s.node[o].disk && s.node[o].list != f.list);
+                let lost =
+                    nodes(others).filter(|&o| dirs[o] != NONE && dirs[o] != s.node[o].disk).fold(0, |m, o| m | 1 << o);
+                s.founding[p] = Founding { list: f.list, dirs, lost, ..Founding::default() };
+                s.created += 1;
+                self.hold(&mut s, n, p);
+                s.node[n].volatile = self.bug(OFFER_EARLY);
+            }
+            Act::Flush(n) => {
+                if !s.node[n as usize].volatile {
+                    return None;
+                }
+                s.node[n as usize].volatile = false;
+            }
+            Act::Offer(p, n) => {
+                let (p, n) = (p as usize, n as usize);
+                let sent = self.holders(&s, p).any(up) && s.node[n].up && s.node[n].holds == 0;
+                if p >= s.created as usize || !sent || s.node[n].offered & (1 << p) != 0 || self.bug(LATE_OFFER) {
+                    return None;
+                }
+                s.node[n].offered |= 1 << p;
+            }
+            Act::Accept(p, n) => {
+                let (p, n) = (p as usize, n as usize);
+                let node = s.node[n];
+                if node.offered & (1 << p) == 0 && !self.bug(LATE_OFFER | HOLDER_ACCEPTS) {
+                    return None;
+                }
+                let free = node.holds == 0 || self.bug(HOLDER_ACCEPTS) && !node.entry && node.holds != p as u8 + 1;
+                let same = node.list == s.founding[p].list || self.bug(LISTS);
+                if p >= s.created as usize || !node.up || !free || !same || !self.is_named(&s, p, n) {
+                    return None;
+                }
+                self.hold(&mut s, n, p);
+            }
+            Act::Lead(n) => {
+                let (n, node) = (n as usize, s.node[n as usize]);
+                if !node.up || node.holds == 0 || node.entry {
+                    return None;
+                }
+                let p = node.holds as usize - 1;
+                let voters: Vec<usize> = self.holders(&s, p).filter(|&v| up(v) && !s.node[v].entry).collect();
+                // Who has the entry does not vote for one who lacks it.
+                if voters.len() < majority(s.founding[p].list) as usize || !voters.contains(&n) {
+                    return None;
+                }
+                s.forgotten |= s.founding[p].committed;
+                s.node[n].entry = true;
+            }
+            Act::Append(from, to) => {
+                let (f, t) = (s.node[from as usize], s.node[to as usize]);
+                let both = f.up && t.up && f.holds != 0 && f.holds == t.holds && f.entry && !t.entry;
+                if !both || !self.is_named(&s, t.holds as usize - 1, to as usize) {
+                    return None;
+                }
+                s.node[to as usize].entry = true;
+            }
+            Act::Abandon(n) => {
+                let (n, node) = (n as usize, s.node[n as usize]);
+                if !node.up || node.holds == 0 || node.entry && !self.bug(ABANDON_ENTRY) {
+                    return None;
+                }
+                let p = node.holds as usize - 1;
+                if self.possible(&s, p) >= majority(s.founding[p].list) && !self.bug(ABANDON_UNCHECKED) {
+                    return None;
+                }
+                s.founding[p].left |= 1 << n;
+                if self.bug(ABANDON_KEEPS) {
+                    (s.node[n].holds, s.node[n].entry) = (0, false);
+                } else {
+                    self.new_directory(&mut s, n);
+                    s.node[n].up = true;
+                }
+                self.say_hello(&mut s, n);
+                s.operator = true;
+            }
+        }
+        self.settle(&mut s);
+        Some(s)
+    }
+
+    fn complete(&self, s: &State) -> bool {
+        (0..s.created as usize).any(|p| {
+            let f = &s.founding[p];
+            f.committed
+                && self.truly_possible(s, p) >= majority(f.list)
+                && nodes(f.list).all(|n| !self.is_named(s, p, n) || s.node[n].holds != 0)
+        })
+    }
+
+    /// All listed nodes stay up with the disks that they have: the founding completes, where F6 says so after
+    /// an operator's `abandon-founding`; or a founding that may be committed has lost too many disks, and that is said.
+    fn heals(&self, start: &State) -> bool {
+        if start.node.iter().any(|n| n.gone || n.list != EVERYONE) {
+            return true;
+        }
+        let mut s = State { operator: false, ..*start };
+        let go = |s: &mut State, a: Act| self.step(s, a).map(|t| *s = t).is_some();
+        for _ in 0..20 {
+            let before = s;
+            (0..N as u8).for_each(|n| ignore(go(&mut s, Act::Start(n))));
+            for (p, n) in (0..s.created).flat_map(|p| (0..N as u8).map(move |n| (p, n))) {
+                let founder = s.founding[p as usize].dirs[0] == s.node[0].disk && s.node[0].holds == p + 1;
+                if self.holders(&s, p as usize).next().is_some()
+                    && (founder || !self.bug(NO_REOFFER))
+                    && !self.bug(HOLDER_ACCEPTS)
+                {
+                    go(&mut s, Act::Offer(p, n));
+                    go(&mut s, Act::Accept(p, n));
+                }
+            }
+            for n in 1..N as u8 {
+                let disk = s.node[n as usize].disk;
+                go(&mut s, Act::Refused(n));
+                go(&mut s, Act::Hear(n, disk));
+            }
+            go(&mut s, Act::Round);
+            (1..N as u8).for_each(|n| ignore(go(&mut s, Act::Confirm(n))));
+            (0..N as u8).for_each(|n| {
+                ignore(go(&mut s, Act::Found(n)) || go(&mut s, Act::Flush(n)) || go(&mut s, Act::Lead(n)))
+            });
+            (0..N as u8).for_each(|n| (0..N as u8).for_each(|m| ignore(go(&mut s, Act::Append(m, n)))));
+            if self.complete(&s) {
+                // Without a lost disk nobody may have to ask an operator.
+                return !(s.operator && self.disks == 0);
+            }
+            if s == before && !(0..N as u8).any(|n| go(&mut s, Act::Abandon(n))) {
+                break;
+            }
+        }
+        // An entry that may be committed, and too few disks: no founding any more, but a lost quorum.
+        let lost = |f: &Founding| f.list.count_ones() - f.lost.count_ones() < majority(f.list);
+        s.node.iter().any(|n| n.entry && lost(&s.founding[n.holds as usize - 1]))
+    }
+}
+
+impl Model for Cfg {
+    type State = State;
+    type Action = Act;
+
+    fn init_states(&self) -> Vec<State> {
+        // All nodes are started late: they begin down.
+        let node = Node { list: EVERYONE, ..Node::default() };
+        let s = State { node: [node; N], heard: [NONE; N], disks: self.disks, ..State::default() };
+        let mut alone = s;
+        alone.node[2].list = ALONE;
+        if self.lists { vec![s, alone] } else { vec![s] }
+    }
+
+    fn actions(&self, s: &State, out: &mut Vec<Act>) {
+        if s.split || s.forgotten || s.two || s.foreign {
+            return;
+        }
+        for n in 0..N as u8 {
+            out.extend([
+                Act::Start(n),
+                Act::Crash(n),
+                Act::Replace(n, EVERYONE),
+                Act::Flush(n),
+                Act::Lead(n),
+                Act::Abandon(n),
+                Act::Confirm(n),
+                Act::Refused(n),
+            ]);
+            out.extend((0..=s.node[n as usize].newest).filter(|_| n > 0).map(|disk| Act::Hear(n, disk)));
+            out.extend((0..s.created).flat_map(|p| [Act::Offer(p, n), Act::Accept(p, n)]));
+            out.extend((0..N as u8).filter(|&m| m != n).map(|m| Act::Append(m, n)));
+            out.extend((s.created < self.foundings).then_some(Act::Found(n)));
+        }
+        out.push(Act::Round);
+        out.extend((0..N as u8).map(Act::Return));
+        out.extend(self.gone.then_some(Act::Gone));
+        out.extend(self.lists.then_some(Act::Replace(2, ALONE)));
+    }
+
+    fn next_state(&self, s: &State, a: Act) -> Option<State> {
+        self.step(s, a).filter(|t| t.node.iter().all(|n| n.newest < 6))
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        let mut all: Vec<Property<Self>> = vec![
+            Property::always(
+                "one cluster: no second founding is committed while a disk of the first lives",
+                |_, s: &State| !s.split,
+            ),
+            Property::always("no quorum without the committed entry is elected", |_, s: &State| !s.forgotten),
+            Property::always("a directory never holds two foundings", |_, s: &State| !s.two),
+            Property::always("P names no directory of another list", |_, s: &State| !s.foreign),
+            Property::always("a committed founding loses a majority by disks alone", |c: &Cfg, s: &State| {
+                (0..s.created as usize).all(|p| {
+                    let f = &s.founding[p];
+                    let gone = f.lost | s.node[0].gone as u8;
+                    let enough = (f.list & !gone).count_ones() >= majority(f.list);
+                    !f.committed || f.quorum & f.left == 0 && (!enough || c.truly_possible(s, p) >= majority(f.list))
+                })
+            }),
+        ];
+        if self.bugs & (STALE_HELLO | ONE_ROUND | LATE_OFFER) == 0 {
+            all.push(Property::always("two foundings of a list are never held at one time", |_, s: &State| {
+                let held = |n: &Node| n.holds != 0 && !n.gone && n.list == EVERYONE;
+                let mut held = s.node.iter().filter(|n| held(n)).map(|n| n.holds);
+                let first = held.next();
+                held.all(|p| Some(p) == first)
+            }));
+        }
+        if self.split_only {
+            all.truncate(1);
+        }
+        if self.live {
+            all.push(Property::always(
+                "with all nodes up it completes, or says what an operator must do",
+                |c: &Cfg, s: &State| c.heals(s),
+            ));
+        }
+        all
+    }
+}
+
+impl Run for Cfg {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+    fn planted(&self) -> bool {
+        self.bugs != 0 && !self.name.ends_with("does-not-split")
+    }
+    fn size(&self) -> Size {
+        if self.name == "founding-4-disks" { Size::Long } else { Size::Quick }
+    }
+    fn line(s: &State) -> String {
+        let node = |(i, n): (usize, &Node)| {
+            let holds = if n.holds == 0 {
+                "blank".into()
+            } else {
+                format!("P{}{}", n.holds, if n.entry { "+entry" } else { "" })
+            };
+            format!(
+                "{i}{}:{}{holds}",
+                (b'a' + n.disk) as char,
+                if n.gone {
+                    "gone "
+                } else if n.up {
+                    ""
+                } else {
+                    "down "
+                }
+            )
+        };
+        let nodes: Vec<String> = s.node.iter().enumerate().map(node).collect();
+        let founding = |f: &Founding| format!("{:?}{}", f.dirs, if f.committed { " committed" } else { "" });
+        let foundings: Vec<String> = s.founding[..s.created as usize].iter().map(founding).collect();
+        format!("{} | {} | heard {:?} fresh {:03b}", nodes.join("  "), foundings.join("  "), s.heard, s.fresh)
+    }
+    fn all() -> Vec<Cfg> {
+        let base = Cfg {
+            name: "",
+            disks: 2,
+            foundings: 2,
+            gone: false,
+            lists: false,
+            live: false,
+            returns: false,
+            split_only: false,
+            bugs: 0,
+        };
+        let with = |b: u64, c: Cfg| Cfg { name: ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+        vec![
+            Cfg { name: "founding-no-disk-fault", disks: 0, live: true, ..base },
+            Cfg { name: "founding-live-1-disk", disks: 1, live: true, ..base },
+            Cfg { name: "founding-live-2-disks", live: true, ..base },
+            Cfg { name: "founding-3-disks", disks: 3, foundings: 3, ..base },
+            Cfg { name: "founding-smallest-gone", gone: true, ..base },
+            Cfg { name: "founding-lists", lists: true, ..base },
+            Cfg { name: "founding-live-3-disks", disks: 3, foundings: 3, live: true, ..base },
+            Cfg { name: "founding-4-disks", disks: 4, foundings: 4, ..base },
+            Cfg { name: "old-disk-returns", returns: true, bugs: OLD_DISK, ..base },
+            Cfg { name: "old-disk-returns-splits", returns: true, split_only: true, bugs: OLD_DISK, ..base },
+            with(STALE_HELLO, base),
+            Cfg { name: "stale-hello-splits", split_only: true, ..with(STALE_HELLO, base) },
+            with(ONE_ROUND, base),
+            Cfg { name: "one-round-splits", split_only: true, ..with(ONE_ROUND, base) },
+            Cfg {
+                name: "late-offer-does-not-split",
+                split_only: true,
+                ..with(LATE_OFFER, Cfg { disks: 3, foundings: 3, ..base })
+            },
+            with(LATE_OFFER, base),
+            with(OFFER_EARLY, base),
+            with(BY_NODE, base),
+            with(LISTS, Cfg { lists: true, ..base }),
+            with(HOLDER_ACCEPTS, base),
+            with(NO_REOFFER, Cfg { live: true, ..base }),
+            with(ABANDON_UNCHECKED, base),
+            with(ABANDON_KEEPS, base),
+            with(ABANDON_ENTRY, Cfg { disks: 3, ..base }),
+            with(MAJORITY, base),
+            with(IDENTITY, Cfg { disks: 0, live: true, ..base }),
+            with(SEEN_LOSS, base),
+        ]
+    }
+}

@@ -1,0 +1,423 @@
+//! The runs: bounds and faults of each.
+
+use super::spec::{Act, Cfg, bug};
+
+const BASE: Cfg = Cfg {
+    name: "",
+    replicas: 3,
+    isr: 0b111,
+    min: 2,
+    log: 2,
+    appends: 2,
+    epochs: 2,
+    pepochs: 3,
+    reboots: 0,
+    losses: 0,
+    parked: 0,
+    park_acks: false,
+    together: true,
+    pending: false,
+    alters: false,
+    cold: false,
+    unclean: false,
+    damages: 0,
+    lag: 5,
+    shrink: true,
+    prefix: &[],
+    elect: true,
+    reassign: false,
+    set_min: false,
+    learn: true,
+    q: false,
+    liveness: false,
+    bugs: 0,
+};
+
+/// One record, the third replica outside the ISR.
+const OUT: Cfg = Cfg { isr: 0b011, log: 1, appends: 1, epochs: 2, pepochs: 3, ..BASE };
+/// Power loss of all, with every order of expiring leases and registrations after it.
+const COLD: Cfg = Cfg {
+    log: 1,
+    appends: 1,
+    min: 1,
+    epochs: 5,
+    pepochs: 9,
+    lag: 2,
+    shrink: false,
+    elect: false,
+    cold: true,
+    liveness: true,
+    ..BASE
+};
+/// The same with removals that wait for an echo, shrinks, elections, and a leader's request in flight.
+const COLD_ALL: Cfg = Cfg { shrink: true, elect: true, pending: true, parked: 1, alters: true, ..COLD };
+/// A record of epoch 1, then an unclean election of the other replica.
+const UNCLEAN: Cfg = Cfg { replicas: 2, isr: 0b01, min: 1, epochs: 3, pepochs: 4, elect: false, unclean: true, ..BASE };
+const HOLE: Cfg = Cfg { replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, damages: 1, ..BASE };
+/// Removals may wait for an echo.
+const PENDING: Cfg = Cfg { pending: true, lag: 2, ..OUT };
+/// Two appends that compete for offset 0 in two epochs.
+const RIVAL: Cfg = Cfg { log: 1, appends: 2, epochs: 2, pepochs: 2, ..BASE };
+
+pub fn correct() -> Vec<Cfg> {
+    let mut all = vec![
+        Cfg { name: "quick-rf2-min1", replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, ..BASE },
+        Cfg { name: "quick-rf2-min2-crash", replicas: 2, isr: 0b11, epochs: 3, pepochs: 3, reboots: 1, ..BASE },
+        Cfg {
+            name: "quick-rf2-min2-loss",
+            replicas: 2,
+            isr: 0b11,
+            log: 1,
+            appends: 2,
+            epochs: 3,
+            pepochs: 4,
+            losses: 1,
+            ..BASE
+        },
+        Cfg { lag: 3, name: "quick-rf3-min2-out", ..OUT },
+        Cfg { name: "quick-rf3-pending", isr: 0b111, ..PENDING },
+        Cfg { name: "quick-rf2-unclean", ..UNCLEAN },
+        Cfg { name: "quick-rf2-hole", log: 1, appends: 2, ..HOLE },
+    ];
+    // Every planted error's configuration with the error off: it must hold.
+    for c in planted() {
+        all.push(Cfg { name: format!("without-{}", c.name).leak(), bugs: 0, ..c });
+    }
+    all.extend([
+        Cfg { name: "rf2-min1-crash", replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, reboots: 1, ..BASE },
+        Cfg { name: "rf2-min2-crash2", replicas: 2, isr: 0b11, log: 1, epochs: 4, pepochs: 5, reboots: 2, ..BASE },
+        Cfg {
+            name: "rf2-min2-parked",
+            replicas: 2,
+            isr: 0b11,
+            log: 2,
+            appends: 2,
+            epochs: 3,
+            pepochs: 4,
+            parked: 1,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf2-min2-crash-loss",
+            replicas: 2,
+            isr: 0b11,
+            log: 1,
+            appends: 2,
+            epochs: 3,
+            pepochs: 5,
+            reboots: 1,
+            losses: 1,
+            ..BASE
+        },
+        Cfg {
+            name: "pending-rf2-min1",
+            replicas: 2,
+            isr: 0b11,
+            min: 1,
+            log: 2,
+            appends: 2,
+            epochs: 3,
+            pepochs: 4,
+            lag: 5,
+            ..PENDING
+        },
+        Cfg {
+            name: "pending-rf2-crash",
+            replicas: 2,
+            isr: 0b11,
+            appends: 2,
+            epochs: 4,
+            pepochs: 5,
+            reboots: 1,
+            lag: 3,
+            ..PENDING
+        },
+        Cfg {
+            name: "pending-rf2-min1-loss",
+            replicas: 2,
+            isr: 0b11,
+            min: 1,
+            appends: 2,
+            epochs: 4,
+            pepochs: 5,
+            losses: 1,
+            lag: 3,
+            ..PENDING
+        },
+        Cfg { name: "pending-rf3-out", ..PENDING },
+        Cfg { name: "pending-rf3-out-crash", reboots: 1, lag: 1, ..PENDING },
+        Cfg { name: "pending-rf3-rival", isr: 0b111, min: 1, appends: 2, pepochs: 3, ..PENDING },
+        Cfg { name: "rf2-unclean-crash", reboots: 1, ..UNCLEAN },
+        Cfg { name: "rf2-unclean-loss", log: 1, losses: 1, ..UNCLEAN },
+        Cfg { name: "rf2-unclean-parked", log: 1, parked: 1, park_acks: true, ..UNCLEAN },
+        Cfg { name: "rf3-unclean", lag: 2, replicas: 3, isr: 0b011, log: 1, shrink: false, ..UNCLEAN },
+        Cfg { name: "rf3-unclean-min2", lag: 2, replicas: 3, isr: 0b011, min: 2, log: 1, shrink: false, ..UNCLEAN },
+        Cfg { name: "rf2-hole-log2", lag: 2, epochs: 2, ..HOLE },
+        Cfg { name: "rf2-hole-two", lag: 2, log: 1, damages: 2, ..HOLE },
+        Cfg { name: "rf2-hole-crash", log: 1, reboots: 1, ..HOLE },
+        Cfg { name: "rf3-hole-min2", lag: 2, damages: 1, min: 2, ..OUT },
+        Cfg { lag: 2, name: "rf3-min2-rival", pepochs: 3, ..RIVAL },
+        Cfg { lag: 2, name: "rf3-min1-rival", min: 1, pepochs: 3, ..RIVAL },
+        Cfg { lag: 2, name: "rf3-min2-elr", isr: 0b001, epochs: 3, pepochs: 4, ..OUT },
+        Cfg { lag: 2, name: "rf3-min2-out-crash", reboots: 1, ..OUT },
+        Cfg { lag: 2, name: "rf3-min2-out-loss", losses: 1, ..OUT },
+        Cfg { name: "rf3-min2-out-parked", parked: 1, park_acks: true, lag: 2, ..OUT },
+        Cfg { lag: 2, name: "rf3-reassign", replicas: 2, isr: 0b011, reassign: true, epochs: 2, pepochs: 4, ..OUT },
+        Cfg {
+            name: "rf2-set-min",
+            replicas: 2,
+            set_min: true,
+            isr: 0b11,
+            log: 1,
+            appends: 2,
+            epochs: 3,
+            pepochs: 5,
+            ..BASE
+        },
+        Cfg {
+            name: "rf2-min1-hot-copy",
+            bugs: bug::HOT_COPY,
+            min: 1,
+            replicas: 2,
+            isr: 0b11,
+            log: 1,
+            appends: 2,
+            epochs: 3,
+            pepochs: 4,
+            losses: 1,
+            ..BASE
+        },
+        Cfg { name: "rf3-min2-hot-copy", bugs: bug::HOT_COPY, lag: 2, losses: 1, pepochs: 2, ..RIVAL },
+        Cfg {
+            name: "rf3-deep-hot-copy",
+            bugs: bug::HOT_COPY,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 2,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf3-deep",
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf3-deep-min1",
+            min: 1,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf3-deep-pending",
+            pending: true,
+            min: 1,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf3-deep-unclean",
+            min: 1,
+            unclean: true,
+            damages: 1,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
+            name: "rf3-deep-reassign",
+            reassign: true,
+            set_min: true,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 2,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+    ]);
+    all
+}
+
+/// Liveness: from every reachable state a fair schedule without faults heals the partition.
+pub fn live() -> Vec<Cfg> {
+    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, liveness: true, ..BASE };
+    vec![
+        Cfg { name: "live-rf2-min2-crash", log: 1, reboots: 1, ..rf2 },
+        Cfg { name: "live-rf2-min1-loss", min: 1, log: 1, appends: 1, losses: 1, ..rf2 },
+        Cfg { name: "live-rf3-min2-out", lag: 3, liveness: true, ..OUT },
+        Cfg { name: "live-rf3-min2-rival", lag: 2, liveness: true, ..RIVAL },
+        Cfg { name: "live-cold-rf2-min1", replicas: 2, isr: 0b11, ..COLD },
+        Cfg { name: "live-cold-rf3-min1", prefix: ON_ALL, epochs: 4, pepochs: 6, ..COLD },
+        Cfg { name: "live-cold-rf3-min2", prefix: ON_ALL, epochs: 4, pepochs: 6, min: 2, ..COLD },
+        Cfg { name: "live-cold-rf2-hole", liveness: true, cold: true, log: 1, appends: 1, ..HOLE },
+        Cfg { name: "live-cold-rf2-loss", replicas: 2, isr: 0b11, losses: 1, ..COLD },
+        Cfg { name: "live-cold-rf2-crash", replicas: 2, isr: 0b11, lag: 1, reboots: 1, ..COLD },
+        Cfg { name: "live-rf2-hole", log: 1, appends: 1, liveness: true, ..HOLE },
+        Cfg { name: "live-rf2-unclean", liveness: true, log: 1, ..UNCLEAN },
+        Cfg { name: "live-all-rf2-min1", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL },
+        Cfg { name: "live-all-rf2-loss", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, losses: 1, ..COLD_ALL },
+        Cfg { name: "live-all-rf3-min1", prefix: ON_ALL, epochs: 2, pepochs: 3, lag: 1, ..COLD_ALL },
+        Cfg { name: "live-all-rf3-crash", prefix: ON_ALL, epochs: 2, pepochs: 3, lag: 1, reboots: 1, ..COLD_ALL },
+        Cfg { name: "more-rf2-min1", replicas: 2, isr: 0b11, epochs: 4, pepochs: 6, ..COLD_ALL },
+        Cfg { name: "more-rf2-min2", replicas: 2, isr: 0b11, min: 2, epochs: 4, pepochs: 6, ..COLD_ALL },
+        Cfg { name: "more-rf2-crash", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, reboots: 1, ..COLD_ALL },
+        Cfg { name: "more-rf2-hole", damages: 1, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL },
+        Cfg { name: "more-rf3-min1", prefix: ON_ALL, epochs: 3, pepochs: 4, lag: 1, ..COLD_ALL },
+        Cfg { name: "more-rf3-min2", prefix: ON_ALL, epochs: 3, pepochs: 4, lag: 1, min: 2, ..COLD_ALL },
+        Cfg { name: "more-rf3-min1-lag", prefix: ON_ALL, epochs: 2, pepochs: 3, ..COLD_ALL },
+        with(bug::SETTLE_SILENT, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
+        with(bug::ALTER_PENDING, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
+        with(bug::REGISTER_PENDING, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
+        with(bug::IN_FLIGHT_STRICT, Cfg { replicas: 2, isr: 0b11, ..COLD_ALL }),
+        with(bug::REGISTER_FIRST, Cfg { replicas: 2, isr: 0b11, ..COLD }),
+        with(bug::FENCE_SINGLY, Cfg { replicas: 2, isr: 0b11, ..COLD }),
+        with(bug::HOLE_YIELDS, Cfg { liveness: true, cold: true, log: 1, appends: 1, ..HOLE }),
+        with(bug::NO_WITHDRAW, Cfg { min: 1, log: 1, appends: 1, losses: 1, ..rf2 }),
+        with(bug::LAST_IS_ALL, rf2),
+    ]
+}
+
+/// A record committed on all three.
+const ON_ALL: &[Act] = &[
+    Act::ClientAppend(0),
+    Act::Replicate { leader: 0, to: 1, base: 0 },
+    Act::Replicate { leader: 0, to: 2, base: 0 },
+    Act::Flush(0),
+    Act::Flush(1),
+    Act::Flush(2),
+    Act::Ack { from: 1, leader: 0 },
+    Act::Ack { from: 2, leader: 0 },
+];
+
+/// A record on 0 and 2 in epoch 1; 1 was elected in epoch 2, appended a rival, and is about to be fenced.
+const ZOMBIE_E2: &[Act] = &[
+    Act::ClientAppend(0),
+    Act::Replicate { leader: 0, to: 2, base: 0 },
+    Act::Flush(2),
+    Act::Elect(1),
+    Act::Apply(1),
+    Act::ClientAppend(1),
+];
+
+/// Option Q and its planted errors.
+pub fn option_q() -> Vec<Cfg> {
+    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let q = Cfg { q: true, elect: false, together: false, lag: 3, ..BASE };
+    let q1 = Cfg { log: 1, appends: 2, epochs: 5, pepochs: 5, shrink: false, ..q };
+    let q2 = Cfg { log: 1, appends: 2, epochs: 3, pepochs: 5, ..q };
+    let fig8 = Cfg { log: 2, appends: 3, epochs: 7, pepochs: 9, shrink: false, prefix: FIGURE_8, ..q };
+    vec![
+        Cfg { name: "q-rf3-elections", ..q1 },
+        Cfg { name: "q-rf3-shrink", ..q2 },
+        Cfg { name: "q-rf3-figure8", ..fig8 },
+        with(bug::Q_ANY, fig8),
+        with(bug::Q_SMALL, q1),
+        with(bug::Q_NOPROMISE, q1),
+        with(bug::Q_FENCE_SHRINKS, q2),
+        with(bug::Q_SHRINK_UNCHECKED, q2),
+    ]
+}
+
+/// Raft's figure 8: 0 appends 1a; 1 leads in epoch 3 (heard 1 and 2) and appends 3b; 0 leads again in
+/// epoch 5 (heard 0 and 2). Epochs 2 and 4 are the election rounds.
+const FIGURE_8: &[Act] = &[
+    Act::ClientAppend(0),
+    Act::Flush(0),
+    Act::Fence { broker: 0, choice: 0 },
+    Act::Apply(1),
+    Act::Apply(2),
+    Act::QElect { heard: 0b110, leader: 1 },
+    Act::Apply(1),
+    Act::ClientAppend(1),
+    Act::Flush(1),
+    Act::ApplyLatest(0),
+    Act::Apply(2),
+    Act::Fence { broker: 1, choice: 0 },
+    Act::Unfence { broker: 0, choice: 0 },
+    Act::ApplyLatest(0),
+    Act::ApplyLatest(2),
+    Act::QElect { heard: 0b101, leader: 0 },
+    Act::Apply(0),
+];
+
+/// The smallest configuration in which each planted error shows.
+pub fn planted() -> Vec<Cfg> {
+    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 2, pepochs: 3, ..BASE };
+    let rival2 = Cfg { replicas: 2, isr: 0b11, ..RIVAL };
+    vec![
+        with(bug::HW_COMMITTED_ISR, OUT),
+        with(bug::ACK_BEFORE_DURABLE, Cfg { reboots: 1, ..rival2 }),
+        with(bug::HW_UNDER_MIN, rf2),
+        with(bug::EXPAND_BEHIND_START, OUT),
+        with(bug::TRUNCATE_TO_HW, rf2),
+        with(bug::TRUNCATE_VOLATILE, rival2),
+        with(bug::ALTER_EARLY, OUT),
+        with(bug::ZOMBIE_APPEND, Cfg { min: 1, pepochs: 3, ..RIVAL }),
+        with(bug::BLANK_STAYS, Cfg { losses: 1, ..rival2 }),
+        with(bug::OFFSET_ONLY, Cfg { pepochs: 3, ..BASE }),
+        with(bug::STALE_ELR, Cfg { isr: 0b001, ..OUT }),
+        with(bug::NO_INCARNATION_ALTER, Cfg { losses: 1, epochs: 1, pepochs: 2, ..OUT }),
+        with(bug::SAME_EPOCH_RESTART, Cfg { reboots: 1, epochs: 1, ..RIVAL }),
+        with(bug::DROP_ON_REJECT, Cfg { parked: 1, min: 1, epochs: 1, pepochs: 2, ..OUT }),
+        with(bug::MIN_OVER_MAXIMAL, Cfg { isr: 0b001, ..OUT }),
+        with(bug::NEW_LEADER_EXPOSES, rf2),
+        with(bug::HW_UNMATCHED, Cfg { isr: 0b011, min: 1, ..RIVAL }),
+        with(bug::ACK_UNMATCHED, rival2),
+        with(bug::ACK_NO_INCARNATION, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 5, ..rival2 }),
+        with(bug::TRUNCATE_BY_NUMBER, Cfg { parked: 1, ..rival2 }),
+        with(bug::BLANK_LAST_STAYS, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 4, ..rival2 }),
+        with(
+            bug::UNREGISTERED_FOLLOWS,
+            Cfg { reboots: 1, epochs: 3, pepochs: 3, shrink: false, prefix: ZOMBIE_E2, ..RIVAL },
+        ),
+        with(bug::STALE_REGISTRATION, Cfg { reboots: 1, ..RIVAL }),
+        with(bug::SHRINK_BEFORE_COMMIT, rf2),
+        with(bug::REMEMBERED, Cfg { min: 1, reboots: 1, epochs: 3, pepochs: 4, ..rival2 }),
+        with(bug::UNCLEAN_EARLY, Cfg { lag: 2, unclean: true, ..OUT }),
+        with(bug::UNCLEAN_UNMARKED, UNCLEAN),
+        with(bug::HW_KEPT, UNCLEAN),
+        with(bug::UNCLEAN_UNSENT, UNCLEAN),
+        with(bug::REPAIR_ANY, Cfg { log: 1, ..HOLE }),
+        with(bug::HOLE_ANY, Cfg { log: 1, ..HOLE }),
+        with(bug::ACK_PAST_HOLE, Cfg { log: 1, ..HOLE }),
+        with(bug::HW_SKIPS_PENDING, Cfg { min: 1, pending: true, ..rf2 }),
+        with(bug::KEEPS_PENDING, Cfg { min: 1, pending: true, losses: 1, ..rf2 }),
+    ]
+}

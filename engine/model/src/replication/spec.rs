@@ -1,0 +1,1573 @@
+//! The replication protocol of one partition, as a transition system.
+//!
+//! `mod.rs` has the rules in words.
+//! Everything that a broker or the controller decides is a function of this file; the checker only
+//! picks which event happens next. Each planted error is one `bug(...)` test in the rule that it breaks.
+//!
+//! Abstractions, each of which only *adds* behaviours:
+//! - the leader has no per-follower send position: it may send any batch of its log at any time
+//!   (so the mismatch answer, which only chooses the next position, need not be modelled);
+//! - a stream message is delivered directly (loss = it never happens, duplicate = it happens again) or
+//!   parked in a small bag, from where it may be delivered late, repeatedly, after its sender died;
+//! - a crash and the restart of the process are one step, `Reboot`: a broker that is down and one whose
+//!   messages are all delayed cannot be told apart. A rebooted broker is inert until it has registered;
+//! - the metadata quorum is one list of versions; each broker applies it in order, or jumps by snapshot.
+
+use std::hash::{Hash, Hasher};
+
+pub const N: usize = 3; // brokers
+pub const L: usize = 4; // longest log
+pub const H: usize = 6; // metadata versions that the slowest broker may lag behind
+pub const K: usize = 2; // parked messages
+pub const NONE: u8 = 7;
+
+/// A record (a batch): leader epoch in the high bits, an id unique to this append in the low bits.
+pub type Record = u8;
+pub type Mask = u8;
+
+pub fn epoch_of(r: Record) -> u8 {
+    r >> 4
+}
+pub fn has(m: Mask, b: usize) -> bool {
+    m & (1 << b) != 0
+}
+pub fn bit(b: usize) -> Mask {
+    1 << b
+}
+pub fn size(m: Mask) -> u32 {
+    m.count_ones()
+}
+fn members(m: Mask) -> impl Iterator<Item = usize> {
+    (0..N).filter(move |&b| has(m, b))
+}
+
+/// The planted errors; 0 = the protocol as specified.
+pub mod bug {
+    crate::bugs! {
+        0 HW_COMMITTED_ISR "hw-committed-isr" "HW is the minimum over the committed ISR only, not the maximal ISR";
+        1 ACK_BEFORE_DURABLE "ack-before-durable" "a follower acknowledges what it has only in memory";
+        2 HW_UNDER_MIN "hw-under-min-isr" "HW advances while |ISR| < min.insync.replicas, although ELR members are electable";
+        3 EXPAND_BEHIND_START "expand-behind-epoch-start" "ISR expands with a follower at the HW but behind the leader's epoch start offset";
+        4 TRUNCATE_TO_HW "truncate-to-hw" "a new follower truncates to its HW instead of to the common point by epoch";
+        5 TRUNCATE_VOLATILE "truncation-not-durable" "a truncation is only in memory when the range is overwritten";
+        6 ALTER_EARLY "alter-before-commit" "the leader acts on its AlterPartition request before it is committed";
+        7 ZOMBIE_APPEND "zombie-append" "a follower takes an append of an older epoch than it knows";
+        8 BLANK_STAYS "blank-disk-stays" "a broker that returns with a blank or older disk keeps its ISR/ELR seat";
+        9 OFFSET_ONLY "match-offset-only" "an append is matched by offset only, without the epoch of the record before";
+        10 STALE_ELR "stale-elr" "ELR is not cleared when the ISR is back at min.insync.replicas";
+        11 NO_INCARNATION_ALTER "alter-without-incarnation" "AlterPartition does not name the incarnation of the member to add (as proposed)";
+        12 SAME_EPOCH_RESTART "restart-keeps-epoch" "a leader that restarts quickly keeps its leader epoch";
+        13 DROP_ON_REJECT "drop-pending-on-reject" "the leader forgets a refused expansion without a newer partition epoch";
+        14 MIN_OVER_MAXIMAL "min-isr-over-maximal" "|ISR| >= min.insync is tested on the maximal instead of the committed ISR";
+        15 NEW_LEADER_EXPOSES "new-leader-exposes-known-hw" "a new leader exposes the HW it knew before HW >= its epoch start (as proposed)";
+        16 HW_UNMATCHED "follower-hw-unmatched" "a follower takes the leader's HW up to its durable end before its log is matched (as proposed)";
+        17 ACK_UNMATCHED "ack-unmatched" "a follower answers with its durable end although its log is not yet matched (as proposed)";
+        18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader keeps or takes a durable end of another incarnation of the follower (as proposed)";
+        19 TRUNCATE_BY_NUMBER "truncate-by-number" "the leader computes the common point and orders 'truncate to T'; a late duplicate is obeyed (as proposed)";
+        20 BLANK_LAST_STAYS "blank-last-isr-stays" "the last ISR member keeps its seat even when it returns with a blank disk (as proposed: the ISR is never empty)";
+        21 UNREGISTERED_FOLLOWS "unregistered-follows" "a restarted broker takes appends before it has applied its own registration";
+        22 STALE_REGISTRATION "stale-registration-leads" "a restarted broker takes a leader role from metadata older than its registration";
+        23 SHRINK_BEFORE_COMMIT "shrink-before-commit" "the leader stops waiting for a member as soon as it has asked for its removal";
+        24 Q_ANY "q-commits-old-epoch" "option Q only: HW may rest on a record of an older epoch (Raft figure 8)";
+        25 Q_SMALL "q-small-election" "option Q only: election hears one member fewer than |ISR| - min + 1";
+        27 Q_FENCE_SHRINKS "q-controller-shrinks" "option Q only: the controller shrinks the ISR by itself when it fences";
+        28 Q_SHRINK_UNCHECKED "q-shrink-unchecked" "option Q only: the leader shrinks the ISR to members that lack records below HW";
+        29 NO_WITHDRAW "no-withdraw" "liveness: a refused request is only repeated, never withdrawn by a new partition epoch";
+        30 LAST_IS_ALL "elr-never-elected" "liveness: the controller elects from the ISR only, never from ELR";
+        31 HOT_COPY "hot-copy-without-seat" "not an error: an older disk is not noticed, if the broker keeps no seat at registration";
+        32 REGISTER_FIRST "register-before-fence" "liveness: a registration takes a seat although the ISR members left are silent (R14 as it was)";
+        33 FENCE_SINGLY "fence-one-by-one" "liveness: members that die together are fenced one by one, the seat of the last one is kept (as proposed)";
+        34 HOLE_YIELDS "hole-yields-to-silent" "liveness: a holed member loses its place to a whole one that is silent (as proposed)";
+        35 REMEMBERED "remembered-seat" "a seat lost by the order of registration returns to ELR with the same disk (as proposed)";
+        36 UNCLEAN_EARLY "unclean-beside-a-seat" "an unclean election although an ELR member is alive and unfenced";
+        37 UNCLEAN_UNMARKED "unclean-unmarked" "the partition record does not say that an epoch began uncleanly: followers cut below their HW";
+        38 HW_KEPT "hw-kept-across-unclean" "a replica that passes an unclean epoch keeps its HW";
+        39 REPAIR_ANY "repair-any-epoch" "a hole is filled from a replica that has another epoch at this offset";
+        40 HOLE_ANY "hole-matches-any" "a hole is taken to match whatever the leader has there: durable ends of records that it never had";
+        42 UNCLEAN_UNSENT "unclean-not-in-append" "an append does not carry its unclean epoch: only applied metadata tells";
+        43 SETTLE_SILENT "settle-without-echo" "liveness: a pending removal is settled by a member that did not echo";
+        44 ALTER_PENDING "alter-while-pending" "liveness: AlterPartition is taken while a removal is pending";
+        45 REGISTER_PENDING "register-while-pending" "liveness: a registration takes the broker's pending place at once";
+        47 IN_FLIGHT_STRICT "in-flight-shrink" "not an error: L3 also for a seat that a request in flight at the power loss takes before anything falls due";
+        48 HW_SKIPS_PENDING "hw-skips-pending" "the leader does not wait for a fenced member whose removal is pending";
+        49 KEEPS_PENDING "registration-keeps-pending" "a blank broker registers while its place is pending, which is left for later: it has a seat";
+        41 ACK_PAST_HOLE "ack-past-hole" "a follower answers its durable end past a hole";
+        26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
+    }
+}
+
+/// Bounds and faults of one run.
+#[derive(Clone, Copy, Debug)]
+pub struct Cfg {
+    pub name: &'static str,
+    pub replicas: usize,
+    pub isr: Mask, // initial ISR
+    pub min: u8,
+    pub log: u8,       // longest log
+    pub appends: u8,   // client appends in all
+    pub epochs: u8,    // highest leader epoch
+    pub pepochs: u8,   // highest partition epoch
+    pub reboots: u8,   // crashes that keep what was durable
+    pub losses: u8,    // reboots with a blank or older disk
+    pub parked: usize, // messages in the bag
+    pub park_acks: bool,
+    pub together: bool,         // the controller may fence the whole ISR in one entry
+    pub pending: bool,          // a fence entry may leave the ISR for a later entry to settle
+    pub alters: bool,           // only AlterPartition is parked, shrinks too
+    pub cold: bool,             // power loss of all, some never return
+    pub unclean: bool,          // one unclean election
+    pub damages: u8,            // reboots that find a hole
+    pub lag: u8,                // metadata versions that the slowest broker may lag behind, at most H - 1
+    pub shrink: bool,           // the leader asks for shrinks (suspicion at any time)
+    pub prefix: &'static [Act], // a directed scenario: the search starts after these events
+    pub elect: bool,            // preferred election / controlled shutdown
+    pub reassign: bool,         // add and remove replicas
+    pub set_min: bool,          // the operator changes min.insync.replicas
+    pub learn: bool,            // a follower learns a newer epoch from an append, not only from metadata
+    pub q: bool,                // option Q
+    pub liveness: bool,         // check L1 and L2 too
+    pub bugs: u64,
+}
+
+/// One version of the metadata log, as far as this partition is concerned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Meta {
+    pub leader: u8,
+    pub leader_epoch: u8,
+    pub partition_epoch: u8,
+    pub isr: Mask,
+    pub elr: Mask,
+    pub fenced: Mask,
+    pub replicas: Mask,
+    pub min: u8,
+    pub unclean: u8, // the last leader epoch that began uncleanly
+    pub incarnation: [u8; N],
+}
+
+impl Meta {
+    pub fn effective_min(&self) -> u32 {
+        (self.min as u32).min(size(self.replicas))
+    }
+
+    /// R23. A fenced ISR member beside an unfenced one.
+    pub fn pending(&self) -> bool {
+        self.isr & self.fenced != 0 && self.isr & !self.fenced != 0
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Role {
+    #[default]
+    Unregistered,
+    Follower,
+    Leader,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Replica {
+    pub incarnation: u8,
+    pub applied: u8, // index in `metadata`; NONE while the registration has not been made
+    pub role: Role,
+    pub epoch: u8, // newest leader epoch known
+    pub log: [Record; L],
+    pub len: u8,
+    pub disk: [Record; L], // what a restart finds; equals log[..durable] unless a planted error is on
+    pub disk_len: u8,
+    pub durable: u8, // durable end
+    pub matched: u8, // follower: end up to which the log is known to equal the leader's in this epoch
+    pub hw: u8,
+    pub passed: u8, // newest unclean epoch known; `hw` was learnt since, and is checkpointed with it
+    pub hole: u8,   // offsets whose bytes are unreadable; their epochs are known from the epoch list
+    pub lost: bool, // the disk lost durable records and the controller has not been told yet
+    // leader only
+    pub start: u8, // epoch start offset
+    pub acked: [u8; N],
+    pub request: Mask, // ISR last asked for in this partition epoch; 0 = none
+    pub request_add: u8,
+    pub request_incarnation: u8,
+    pub asked: Mask, // every member asked for in this partition epoch: the maximal ISR is isr | asked
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Msg {
+    Append { to: u8, epoch: u8, unclean: u8, base: u8, prev: u8, record: Record, hw: u8 },
+    Ack { from: u8, epoch: u8, incarnation: u8, end: u8 },
+    Alter { from: u8, epoch: u8, pepoch: u8, isr: Mask, add: u8, incarnation: u8 },
+    Truncate { to: u8, epoch: u8, end: u8 },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct State {
+    pub metadata: [Meta; H],
+    pub versions: u8,
+    pub replica: [Replica; N],
+    pub parked: [Option<Msg>; K],
+    pub next_id: u8,
+    pub reboots: u8,
+    pub losses: u8,
+    pub damages: u8,
+    pub dark: bool, // the power loss has been
+    pub dead: Mask, // never come back after it
+    pub due: bool,  // since then a removal fell due
+    pub cold: Mask, // seats at the power loss, with whole ends, of those that come back
+    // ghost: what was acknowledged with acks=all or shown to a consumer, and in which epoch first
+    pub committed: [Record; L],
+    pub committed_len: u8,
+    pub committed_epoch: [u8; L],
+    pub unclean_at: u8,    // the epoch of the unclean election
+    pub avoidable: bool,   // a seat was alive and unfenced then
+    pub era: u8,           // the unclean epoch that `committed` counts from: set when its leader begins
+    pub past: [Record; L], // what was committed before it, by zombies too
+    pub past_len: u8,
+    pub violation: u8,
+}
+
+pub const V_DIVERGED: u8 = 1; // two different records committed at one offset
+pub const V_TRUNCATED: u8 = 2; // a truncation removed a committed record (on a seat, or in the epoch of the commit or later)
+pub const V_BELOW_HW: u8 = 4; // a truncation went below the replica's own HW
+pub const V_IMPOSSIBLE: u8 = 8; // a case that the rules call impossible happened
+pub const V_UNCLEAN: u8 = 16; // an unclean election lost a committed record that a live, unfenced seat had
+pub const V_HOLE: u8 = 32; // a hole was filled with another record, or its replica added to the ISR below HW
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Act {
+    ClientAppend(u8),
+    Flush(u8),
+    Replicate { leader: u8, to: u8, base: u8 },
+    ParkAppend { leader: u8, to: u8, base: u8 },
+    ParkTruncate { leader: u8, to: u8 },
+    Ack { from: u8, leader: u8 },
+    ParkAck { from: u8 },
+    DeliverParked(u8),
+    DropParked(u8),
+    AskExpand { leader: u8, add: u8 },
+    AskShrink { leader: u8, remove: u8 },
+    Withdraw(u8),
+    CommitAlter(u8),
+    ParkAlter(u8),
+    Refused(u8),
+    Fence { broker: u8, choice: u8 },
+    Unfence { broker: u8, choice: u8 },
+    Register { broker: u8, choice: u8 },
+    Elect(u8),
+    QElect { heard: Mask, leader: u8 }, // option Q
+    AddReplica(u8),
+    RemoveReplica { broker: u8, choice: u8 },
+    SetMin(u8),
+    Apply(u8),
+    ApplyLatest(u8),
+    Reboot { broker: u8, keep: u8 },
+    DiskLoss { broker: u8, keep: u8 },
+    FenceTogether,
+    FencePending(u8),
+    Settle { by: u8 },
+    PowerLoss { dead: Mask },
+    Unclean(u8),
+    Damage { broker: u8, at: u8 },
+    Repair { broker: u8, from: u8, at: u8 },
+}
+
+pub struct Model {
+    pub cfg: Cfg,
+}
+
+impl Model {
+    pub fn bug(&self, b: u64) -> bool {
+        self.cfg.bugs & b != 0
+    }
+
+    pub fn init(&self) -> State {
+        let c = &self.cfg;
+        let all = (1 << c.replicas) - 1;
+        let elr = if size(c.isr) < (c.min as u32).min(size(all)) { all & !c.isr } else { 0 };
+        let m = Meta {
+            leader: 0,
+            leader_epoch: 1,
+            partition_epoch: 1,
+            isr: c.isr,
+            elr,
+            fenced: 0,
+            replicas: all,
+            min: c.min,
+            unclean: 0,
+            incarnation: [1; N],
+        };
+        let mut s = State {
+            metadata: [Meta::default(); H],
+            versions: 1,
+            replica: [Replica::default(); N],
+            parked: [None; K],
+            next_id: 1,
+            reboots: 0,
+            losses: 0,
+            damages: 0,
+            dark: false,
+            dead: 0,
+            due: false,
+            cold: 0,
+            committed: [0; L],
+            committed_len: 0,
+            committed_epoch: [0; L],
+            unclean_at: 0,
+            avoidable: false,
+            era: 0,
+            past: [0; L],
+            past_len: 0,
+            violation: 0,
+        };
+        s.metadata[0] = m;
+        for b in 0..N {
+            let r = &mut s.replica[b];
+            r.incarnation = 1;
+            r.epoch = 1;
+            r.role = if b == 0 { Role::Leader } else { Role::Follower };
+            if b >= c.replicas && !c.reassign {
+                *r = Replica { incarnation: 1, applied: NONE, ..Default::default() }; // takes no part
+            }
+        }
+        for a in c.prefix {
+            s = self.step(&s, *a).unwrap_or_else(|| panic!("{}: {a:?} does nothing", c.name));
+        }
+        s
+    }
+
+    // ---- events -------------------------------------------------------------------------------
+
+    pub fn enabled(&self, s: &State, out: &mut Vec<Act>) {
+        let c = &self.cfg;
+        let n = N;
+        let cur = s.current();
+        let free = s.parked[..c.parked].iter().any(|m| m.is_none());
+        for b in 0..n {
+            let r = &s.replica[b];
+            let i = b as u8;
+            if !has(cur.replicas, b) && !c.reassign {
+                continue;
+            }
+            if has(s.dead, b) {
+                if !has(cur.fenced, b) {
+                    out.extend((0..2).map(|choice| Act::Fence { broker: i, choice }));
+                    self.pending_moves(cur, b, out);
+                }
+                continue;
+            }
+            if r.role == Role::Leader {
+                if s.next_id <= c.appends && r.len < c.log {
+                    out.push(Act::ClientAppend(i));
+                }
+                let m = &s.metadata[r.applied as usize];
+                for f in (0..n).filter(|&f| f != b && has(m.replicas, f)) {
+                    for base in (0..=r.len).filter(|&x| !has(r.hole, x as usize)) {
+                        let msg = self.append_msg(s, b, f, base);
+                        if self.append_matters(s, f, &msg) {
+                            out.push(Act::Replicate { leader: i, to: f as u8, base });
+                        }
+                        if free && !c.alters && !s.parked.contains(&Some(msg)) && self.may_park(s, f, &msg) {
+                            out.push(Act::ParkAppend { leader: i, to: f as u8, base });
+                        }
+                    }
+                    if self.bug(bug::TRUNCATE_BY_NUMBER) && free && s.replica[f].role == Role::Follower {
+                        out.push(Act::ParkTruncate { leader: i, to: f as u8 });
+                    }
+                    if s.replica[f].role == Role::Follower
+                        && s.replica[f].epoch == r.epoch
+                        && self.ack_end(s, f) > r.acked[f]
+                    {
+                        out.push(Act::Ack { from: f as u8, leader: i });
+                    }
+                    if !has(m.isr, f) && r.request == 0 && self.may_expand(r, f) && m.partition_epoch < c.pepochs {
+                        out.push(Act::AskExpand { leader: i, add: f as u8 });
+                    }
+                    if c.shrink
+                        && has(m.isr, f)
+                        && r.request == 0
+                        && m.partition_epoch < c.pepochs
+                        && self.q_may_shrink(r, b, m, f)
+                    {
+                        out.push(Act::AskShrink { leader: i, remove: f as u8 });
+                    }
+                }
+                if r.request != 0 {
+                    out.push(Act::CommitAlter(i));
+                    if r.request != m.isr {
+                        out.push(Act::Withdraw(i));
+                    }
+                    if free && (r.request_add != NONE || (c.alters && r.request != m.isr)) {
+                        out.push(Act::ParkAlter(i));
+                    }
+                    if self.bug(bug::DROP_ON_REJECT) && r.request_add != NONE {
+                        out.push(Act::Refused(i));
+                    }
+                }
+            }
+            if r.durable < r.len {
+                out.push(Act::Flush(i));
+            }
+            if c.park_acks && free && r.role == Role::Follower && self.ack_end(s, b) > 0 {
+                out.push(Act::ParkAck { from: i });
+            }
+            if r.applied != NONE && r.applied + 1 < s.versions {
+                out.push(Act::Apply(i));
+                if r.applied + 2 < s.versions {
+                    out.push(Act::ApplyLatest(i));
+                }
+            }
+            if s.reboots < c.reboots && !s.dark {
+                for keep in r.durable..=r.len {
+                    out.push(Act::Reboot { broker: i, keep });
+                }
+            }
+            if s.losses < c.losses && !s.dark {
+                for keep in 0..r.durable {
+                    out.push(Act::DiskLoss { broker: i, keep });
+                }
+            }
+            if s.damages < c.damages && !s.dark {
+                for at in 0..r.durable {
+                    out.push(Act::Damage { broker: i, at });
+                }
+            }
+            for at in (0..r.len).filter(|&at| has(r.hole, at as usize)) {
+                for from in (0..n).filter(|&f| f != b) {
+                    out.push(Act::Repair { broker: i, from: from as u8, at });
+                }
+            }
+            // the controller
+            if c.unclean && s.unclean_at == 0 && has(cur.replicas, b) && !has(cur.fenced, b) && self.may_be_unclean(cur)
+            {
+                out.push(Act::Unclean(i));
+            }
+            if s.versions <= c.lag || s.trimmable() {
+                for choice in 0..2 {
+                    if cur.incarnation[b] != r.incarnation {
+                        out.push(Act::Register { broker: i, choice });
+                    } else if has(cur.fenced, b) {
+                        out.push(Act::Unfence { broker: i, choice });
+                    }
+                    if !has(cur.fenced, b) {
+                        out.push(Act::Fence { broker: i, choice });
+                    }
+                    if c.reassign && has(cur.replicas, b) && size(cur.replicas) > 1 {
+                        out.push(Act::RemoveReplica { broker: i, choice });
+                    }
+                }
+                if !has(cur.fenced, b) {
+                    self.pending_moves(cur, b, out);
+                }
+                if c.elect && has(cur.isr, b) && !has(cur.fenced, b) && cur.leader != i && cur.leader != NONE && !c.q {
+                    out.push(Act::Elect(i));
+                }
+                if c.reassign && !has(cur.replicas, b) {
+                    out.push(Act::AddReplica(i));
+                }
+            }
+        }
+        if c.q && cur.leader == NONE {
+            for heard in 1..(1u8 << N) {
+                for leader in members(heard) {
+                    out.push(Act::QElect { heard, leader: leader as u8 });
+                }
+            }
+        }
+        if c.together && size(cur.isr & !cur.fenced) > 1 {
+            out.push(Act::FenceTogether);
+        }
+        if c.cold && !s.dark {
+            for dead in (0..cur.replicas).filter(|d| d & !cur.replicas == 0) {
+                out.push(Act::PowerLoss { dead });
+            }
+        }
+        if c.set_min {
+            out.push(Act::SetMin(if cur.min == 1 { 2 } else { 1 }));
+        }
+        for k in 0..c.parked {
+            if s.parked[k].is_some() {
+                out.push(Act::DeliverParked(k as u8));
+                out.push(Act::DropParked(k as u8));
+            }
+        }
+    }
+
+    fn pending_moves(&self, cur: &Meta, b: usize, out: &mut Vec<Act>) {
+        if self.cfg.pending && has(cur.isr, b) {
+            out.push(Act::FencePending(b as u8));
+            if cur.pending() {
+                out.push(Act::Settle { by: b as u8 });
+            }
+        }
+    }
+
+    pub fn step(&self, last: &State, act: Act) -> Option<State> {
+        let mut s = *last;
+        let ok = match act {
+            Act::ClientAppend(l) => self.client_append(&mut s, l as usize),
+            Act::Flush(b) => self.flush(&mut s, b as usize),
+            Act::Replicate { leader, base, .. } | Act::ParkAppend { leader, base, .. }
+                if has(s.replica[leader as usize].hole, base as usize) =>
+            {
+                false
+            }
+            Act::Replicate { leader, to, base } => {
+                let m = self.append_msg(&s, leader as usize, to as usize, base);
+                self.on_append(&mut s, m)
+            }
+            Act::ParkAppend { leader, to, base } => {
+                let m = self.append_msg(&s, leader as usize, to as usize, base);
+                s.park(self.cfg.parked, m)
+            }
+            Act::ParkTruncate { leader, to } => {
+                let end = s.common_point(leader as usize, to as usize);
+                let epoch = s.replica[leader as usize].epoch;
+                end < s.replica[to as usize].len && s.park(self.cfg.parked, Msg::Truncate { to, epoch, end })
+            }
+            Act::Ack { from, .. } => {
+                let m = self.ack_msg(&s, from as usize);
+                self.on_ack(&mut s, m)
+            }
+            Act::ParkAck { from } => {
+                let m = self.ack_msg(&s, from as usize);
+                s.park(self.cfg.parked, m)
+            }
+            Act::DeliverParked(k) => match s.parked[k as usize] {
+                Some(m @ Msg::Append { .. }) => self.on_append(&mut s, m),
+                Some(m @ Msg::Ack { .. }) => self.on_ack(&mut s, m),
+                Some(m @ Msg::Alter { .. }) => self.on_alter(&mut s, m),
+                Some(Msg::Truncate { to, epoch, end }) => self.on_truncate_by_number(&mut s, to as usize, epoch, end),
+                None => false,
+            },
+            Act::DropParked(k) => {
+                s.parked[k as usize] = None;
+                true
+            }
+            Act::AskExpand { leader, add } => self.ask(&mut s, leader as usize, add as usize, true),
+            Act::AskShrink { leader, remove } => self.ask(&mut s, leader as usize, remove as usize, false),
+            Act::Withdraw(_) if self.bug(bug::NO_WITHDRAW) => false,
+            Act::Withdraw(l) => {
+                let m = s.metadata[s.replica[l as usize].applied as usize];
+                let r = &mut s.replica[l as usize];
+                r.request = m.isr;
+                r.request_add = NONE;
+                r.request_incarnation = 0;
+                true
+            }
+            Act::CommitAlter(l) => {
+                let m = s.alter_msg(l as usize);
+                self.on_alter(&mut s, m)
+            }
+            Act::ParkAlter(l) => {
+                let m = s.alter_msg(l as usize);
+                s.park(self.cfg.parked, m)
+            }
+            Act::Refused(l) => self.refused(&mut s, l as usize),
+            Act::Fence { broker, choice } => self.fence(&mut s, broker as usize, choice),
+            Act::Unfence { broker, choice } => {
+                let mut m = *s.current();
+                let seat = has(m.isr, broker as usize);
+                let waits = self.cfg.pending && seat && m.pending();
+                m.fenced &= !bit(broker as usize);
+                !waits && self.commit(&mut s, m, 0, choice, seat)
+            }
+            Act::FencePending(b) => self.fence_pending(&mut s, b as usize),
+            Act::Settle { by } => self.settle(&mut s, by as usize),
+            Act::Register { broker, choice } => self.register(&mut s, broker as usize, choice),
+            Act::Elect(b) => {
+                let mut m = *s.current();
+                m.leader = b;
+                m.leader_epoch += 1;
+                m.partition_epoch += 1;
+                self.push(&mut s, m)
+            }
+            Act::QElect { heard, leader } => self.q_elect(&mut s, heard, leader as usize),
+            Act::AddReplica(b) => {
+                let mut m = *s.current();
+                m.replicas |= bit(b as usize);
+                self.commit(&mut s, m, 0, 0, false)
+            }
+            Act::RemoveReplica { broker, choice } => {
+                let mut m = *s.current();
+                m.replicas &= !bit(broker as usize);
+                m.isr &= m.replicas;
+                m.isr != 0 && self.commit(&mut s, m, 0, choice, false)
+            }
+            Act::SetMin(v) => {
+                let mut m = *s.current();
+                m.min = v;
+                self.commit(&mut s, m, 0, 0, false)
+            }
+            Act::Apply(b) => {
+                let to = s.replica[b as usize].applied.saturating_add(1);
+                self.apply(&mut s, b as usize, to)
+            }
+            Act::ApplyLatest(b) => {
+                let to = s.versions - 1;
+                self.apply(&mut s, b as usize, to)
+            }
+            Act::Reboot { broker, keep } => {
+                s.reboots += 1;
+                self.reboot(&mut s, broker as usize, keep)
+            }
+            Act::DiskLoss { broker, keep } => {
+                s.losses += 1;
+                s.replica[broker as usize].lost = true;
+                self.reboot(&mut s, broker as usize, keep)
+            }
+            Act::FenceTogether => {
+                let mut m = *s.current();
+                m.fenced |= m.isr;
+                s.due |= s.dark;
+                self.commit(&mut s, m, 0, 0, false)
+            }
+            Act::PowerLoss { dead } => {
+                let m = *s.current();
+                for b in members(m.replicas) {
+                    let keep = s.replica[b].durable;
+                    self.reboot(&mut s, b, keep);
+                    if has((m.isr | m.elr) & !dead, b) && !s.replica[b].lost {
+                        s.cold |= bit(b);
+                    }
+                }
+                s.dark = true;
+                s.dead = dead;
+                true
+            }
+            Act::Unclean(b) => self.elect_uncleanly(&mut s, b as usize),
+            Act::Damage { broker, at } => {
+                let b = broker as usize;
+                s.damages += 1;
+                let keep = s.replica[b].durable;
+                s.replica[b].hole |= bit(at as usize);
+                self.reboot(&mut s, b, keep)
+            }
+            Act::Repair { broker, from, at } => self.repair(&mut s, broker as usize, from as usize, at),
+        };
+        if !ok {
+            return None;
+        }
+        s.trim();
+        (s != *last).then_some(s)
+    }
+
+    // ---- the leader ---------------------------------------------------------------------------
+
+    /// R1. A leader appends at its log end, in its epoch.
+    fn client_append(&self, s: &mut State, l: usize) -> bool {
+        let id = s.next_id;
+        let r = &mut s.replica[l];
+        if r.role != Role::Leader {
+            return false;
+        }
+        s.next_id += 1;
+        r.log[r.len as usize] = r.epoch << 4 | id;
+        r.len += 1;
+        true
+    }
+
+    /// R2. A group write completes: everything so far is durable. (A crash keeps any longer prefix too.)
+    fn flush(&self, s: &mut State, b: usize) -> bool {
+        let volatile = self.bug(bug::TRUNCATE_VOLATILE);
+        let r = &mut s.replica[b];
+        for i in 0..r.len as usize {
+            // Replay skips an entry at or below the end already reached: without a durable truncation
+            // the old record wins.
+            if !volatile || i >= r.disk_len as usize {
+                r.disk[i] = r.log[i];
+            }
+        }
+        r.disk_len = if volatile { r.disk_len.max(r.len) } else { r.len };
+        r.durable = r.len;
+        if r.role == Role::Leader {
+            self.advance_hw(s, b);
+        }
+        true
+    }
+
+    /// R3. An append: the batch at `base` (or none: the leader's log ends there), the epoch before it, HW.
+    fn append_msg(&self, s: &State, l: usize, to: usize, base: u8) -> Msg {
+        let r = &s.replica[l];
+        let prev = if base == 0 { 0 } else { epoch_of(r.log[base as usize - 1]) };
+        let record = if base < r.len { r.log[base as usize] } else { 0 };
+        Msg::Append { to: to as u8, epoch: r.epoch, unclean: r.passed, base, prev, record, hw: r.hw }
+    }
+
+    fn append_matters(&self, s: &State, f: usize, m: &Msg) -> bool {
+        let mut t = *s;
+        self.on_append(&mut t, *m) && t.replica[f] != s.replica[f]
+    }
+
+    /// A parked append is worth a state only if it can differ from one sent directly.
+    fn may_park(&self, _s: &State, _f: usize, m: &Msg) -> bool {
+        matches!(m, Msg::Append { record, .. } if *record != 0) || self.cfg.parked > 1
+    }
+
+    /// R7. HW = min of durable ends over the maximal ISR, only while |committed ISR| >= min.insync.
+    fn advance_hw(&self, s: &mut State, l: usize) {
+        let r = s.replica[l];
+        let m = s.metadata[r.applied as usize];
+        let mut over = m.isr | r.asked;
+        if self.bug(bug::HW_COMMITTED_ISR) {
+            over = m.isr;
+        }
+        if self.bug(bug::ALTER_EARLY) && r.request != 0 {
+            over = r.request;
+        }
+        if self.bug(bug::SHRINK_BEFORE_COMMIT) && r.request != 0 && r.request_add == NONE {
+            over = r.request;
+        }
+        if self.bug(bug::HW_SKIPS_PENDING) && m.pending() {
+            over &= !m.fenced;
+        }
+        let mut counted = m.isr;
+        if self.bug(bug::MIN_OVER_MAXIMAL) || self.bug(bug::ALTER_EARLY) {
+            counted = over;
+        }
+        if size(counted) < m.effective_min() && !self.bug(bug::HW_UNDER_MIN) {
+            return;
+        }
+        let durable_end = |f: usize| if f == l { r.durable } else { r.acked[f] };
+        let mut end = members(over).map(durable_end).min().unwrap_or(0).min(r.durable);
+        if self.cfg.q {
+            // Option Q: the largest offset durable on >= min.insync members of the committed ISR, the
+            // leader included, and only at a record of the leader's own epoch.
+            let on = |set: Mask, e: u8| members(set).filter(|&f| durable_end(f) >= e).count() as u32;
+            let shrinking = m.isr & !r.asked; // also after a withdrawal, until a newer partition epoch
+            end = (0..=r.durable)
+                .rev()
+                .find(|&e| on(m.isr, e) >= m.effective_min() && on(shrinking, e) >= m.effective_min())
+                .unwrap_or(0);
+            if end > 0 && epoch_of(r.log[end as usize - 1]) != r.epoch && !self.bug(bug::Q_ANY) {
+                return;
+            }
+        }
+        for i in r.hw..end {
+            let i = i as usize;
+            if r.epoch < s.era {
+                // A zombie from before the unclean epoch.
+                if i < s.past_len as usize && s.past[i] != r.log[i] {
+                    s.violation |= V_DIVERGED;
+                }
+                s.past[i] = r.log[i];
+                s.past_len = s.past_len.max(i as u8 + 1);
+            } else if i < s.committed_len as usize {
+                if s.committed[i] != r.log[i] {
+                    s.violation |= V_DIVERGED;
+                }
+            } else {
+                s.committed[i] = r.log[i];
+                s.committed_epoch[i] = r.epoch;
+                s.committed_len = i as u8 + 1;
+            }
+        }
+        s.replica[l].hw = r.hw.max(end);
+    }
+
+    /// R8. A durable end counts if it is of this epoch and of the follower's registered incarnation.
+    fn on_ack(&self, s: &mut State, m: Msg) -> bool {
+        let Msg::Ack { from, epoch, incarnation, end } = m else { return false };
+        let f = from as usize;
+        let Some(l) = (0..N).find(|&l| s.replica[l].role == Role::Leader && s.replica[l].epoch == epoch) else {
+            return false;
+        };
+        let known = s.metadata[s.replica[l].applied as usize].incarnation[f];
+        if known != incarnation && !self.bug(bug::ACK_NO_INCARNATION) {
+            return false;
+        }
+        if s.replica[l].acked[f] >= end {
+            return false;
+        }
+        s.replica[l].acked[f] = end;
+        self.advance_hw(s, l);
+        true
+    }
+
+    /// R10. Only a follower with every record that can be committed may be added: durable end >= HW and
+    /// >= the epoch start (the HW that a new leader knows may be behind the true one).
+    fn may_expand(&self, r: &Replica, f: usize) -> bool {
+        r.acked[f] >= r.hw && (r.acked[f] >= r.start || self.bug(bug::EXPAND_BEHIND_START))
+    }
+
+    /// Option Q: a shrink must leave every record below HW on >= min.insync members of the new ISR.
+    fn q_may_shrink(&self, r: &Replica, l: usize, m: &Meta, f: usize) -> bool {
+        let new = m.isr & !bit(f);
+        let on = members(new).filter(|&g| g == l || r.acked[g] >= r.hw).count() as u32;
+        !self.cfg.q || on >= m.effective_min() || self.bug(bug::Q_SHRINK_UNCHECKED)
+    }
+
+    /// R9. A request changes nothing but the maximal ISR, which only grows until a newer partition epoch
+    /// is applied.
+    fn ask(&self, s: &mut State, l: usize, f: usize, add: bool) -> bool {
+        let m = s.metadata[s.replica[l].applied as usize];
+        let r = &mut s.replica[l];
+        if add {
+            r.request = m.isr | bit(f);
+            r.request_add = f as u8;
+            r.request_incarnation = m.incarnation[f];
+            r.asked |= bit(f);
+        } else {
+            r.request = m.isr & !bit(f);
+            r.request_add = NONE;
+            r.request_incarnation = 0;
+            if self.cfg.q {
+                r.asked |= bit(f); // here: asked to leave
+            }
+        }
+        self.advance_hw(s, l);
+        true
+    }
+
+    /// Planted error only: the controller answered INELIGIBLE_REPLICA and the leader believes it is over.
+    fn refused(&self, s: &mut State, l: usize) -> bool {
+        let cur = *s.current();
+        let r = &mut s.replica[l];
+        let a = r.request_add as usize;
+        if !has(cur.fenced, a) && cur.incarnation[a] == r.request_incarnation {
+            return false;
+        }
+        r.request = 0;
+        r.asked = 0;
+        self.advance_hw(s, l);
+        true
+    }
+
+    // ---- the follower -------------------------------------------------------------------------
+
+    /// R4, R5, R6. Take, skip, or truncate; never from an older epoch; a truncation only on proof.
+    fn on_append(&self, s: &mut State, msg: Msg) -> bool {
+        let Msg::Append { to, epoch, unclean, base, prev, record, hw } = msg else { return false };
+        let f = to as usize;
+        let r = &mut s.replica[f];
+        if r.role == Role::Unregistered && !self.bug(bug::UNREGISTERED_FOLLOWS) {
+            return false;
+        }
+        if epoch < r.epoch && !self.bug(bug::ZOMBIE_APPEND) {
+            return false;
+        }
+        if epoch <= r.epoch && r.role == Role::Leader {
+            return false;
+        }
+        if epoch > r.epoch {
+            if !self.cfg.learn {
+                return false;
+            }
+            self.follow(s, f, epoch);
+        }
+        if !self.bug(bug::UNCLEAN_UNSENT) {
+            self.pass(&mut s.replica[f], unclean);
+        }
+        if self.bug(bug::HW_UNMATCHED) {
+            let r = &mut s.replica[f];
+            r.hw = r.hw.max(hw.min(r.durable));
+        }
+        let r = &mut s.replica[f];
+        let at = base as usize;
+        if base > r.len {
+            return true; // mismatch: answered with log end and epochs
+        }
+        let any = |r: &Replica, i: usize| has(r.hole, i) && self.bug(bug::HOLE_ANY);
+        if base > 0 && epoch_of(r.log[at - 1]) != prev && !self.bug(bug::OFFSET_ONLY) && !any(r, at - 1) {
+            return true; // mismatch
+        }
+        if base == r.len {
+            if record != 0 {
+                r.log[at] = record;
+                r.len += 1;
+            }
+            r.matched = r.len;
+        } else {
+            let mine = epoch_of(r.log[at]);
+            if record != 0 && any(r, at) {
+                r.matched = r.matched.max(base + 1);
+            } else if record != 0 && mine == epoch_of(record) {
+                r.matched = r.matched.max(base + 1); // a duplicate; it fills a hole
+                if has(r.hole, at) && !self.bug(bug::ACK_PAST_HOLE) {
+                    self.fill(s, f, at, record);
+                }
+            } else if record == 0 && mine == epoch {
+                r.matched = r.matched.max(base); // an old message: the leader has appended since
+            } else {
+                if mine >= epoch && !self.bug(bug::ZOMBIE_APPEND) {
+                    s.violation |= V_IMPOSSIBLE; // the leader's older epochs cannot have changed
+                }
+                self.truncate(s, f, base); // proven conflict; the append itself follows when resent
+            }
+        }
+        let r = &mut s.replica[f];
+        r.hw = r.hw.max(hw.min(r.matched)); // visible: min(this, durable)
+        true
+    }
+
+    fn follow(&self, s: &mut State, f: usize, epoch: u8) {
+        let r = &mut s.replica[f];
+        r.role = Role::Follower;
+        r.epoch = epoch;
+        r.clear_leader();
+        r.matched = 0;
+        if self.bug(bug::TRUNCATE_TO_HW) && r.hw < r.len {
+            let to = r.hw;
+            self.truncate(s, f, to);
+        }
+    }
+
+    fn truncate(&self, s: &mut State, f: usize, to: u8) {
+        let r = &s.replica[f];
+        let begun = s.unclean_at == s.era && r.epoch >= s.era;
+        let seated = has(s.current().isr | s.current().elr, f) && begun;
+        for i in to as usize..r.len as usize {
+            // A replica without a seat may follow a zombie for a while and drop what a newer epoch has
+            // committed without it; that loses nothing, and it gets the record back.
+            if i < s.committed_len as usize
+                && r.log[i] == s.committed[i]
+                && (seated || s.committed_epoch[i] <= r.epoch)
+                && r.epoch >= s.era
+            {
+                s.violation |= V_TRUNCATED;
+            }
+        }
+        if to < r.hw {
+            s.violation |= V_BELOW_HW;
+        }
+        let r = &mut s.replica[f];
+        for i in to as usize..L {
+            r.log[i] = 0;
+            if !self.bug(bug::TRUNCATE_VOLATILE) {
+                r.disk[i] = 0;
+            }
+        }
+        r.len = to;
+        r.hole &= bit(to as usize) - 1;
+        r.durable = r.durable.min(to);
+        r.matched = r.matched.min(to);
+        r.hw = r.hw.min(to);
+        if !self.bug(bug::TRUNCATE_VOLATILE) {
+            r.disk_len = r.disk_len.min(to);
+        }
+    }
+
+    /// Planted error only (the proposal's form): obey a number.
+    fn on_truncate_by_number(&self, s: &mut State, f: usize, epoch: u8, end: u8) -> bool {
+        let r = &s.replica[f];
+        if r.role != Role::Follower || epoch < r.epoch || end >= r.len {
+            return false;
+        }
+        if epoch > r.epoch {
+            self.follow(s, f, epoch);
+        }
+        self.truncate(s, f, end);
+        true
+    }
+
+    fn ack_end(&self, s: &State, f: usize) -> u8 {
+        let r = &s.replica[f];
+        if self.bug(bug::ACK_BEFORE_DURABLE) {
+            r.matched
+        } else if self.bug(bug::ACK_UNMATCHED) {
+            r.durable
+        } else if self.bug(bug::ACK_PAST_HOLE) || self.bug(bug::HOLE_ANY) {
+            r.durable.min(r.matched)
+        } else {
+            r.durable.min(r.matched).min(r.hole.trailing_zeros() as u8) // R21
+        }
+    }
+
+    fn ack_msg(&self, s: &State, f: usize) -> Msg {
+        let r = &s.replica[f];
+        Msg::Ack { from: f as u8, epoch: r.epoch, incarnation: r.incarnation, end: self.ack_end(s, f) }
+    }
+
+    /// R22. The HW known from before an unclean epoch says nothing about the logs after it.
+    fn pass(&self, r: &mut Replica, unclean: u8) {
+        if unclean > r.passed {
+            r.passed = unclean;
+            r.matched = 0;
+            if !self.bug(bug::HW_KEPT) {
+                r.hw = 0;
+            }
+        }
+    }
+
+    /// R18. A hole is filled from any replica, zombie or without seat, that has this epoch at this offset.
+    fn repair(&self, s: &mut State, b: usize, from: usize, at: u8) -> bool {
+        let (r, q) = (s.replica[b], s.replica[from]);
+        let i = at as usize;
+        if !has(r.hole, i) || at >= q.len || has(q.hole, i) || has(s.dead, from) {
+            return false;
+        }
+        if epoch_of(q.log[i]) != epoch_of(r.log[i]) && !self.bug(bug::REPAIR_ANY) {
+            return false;
+        }
+        self.fill(s, b, i, q.log[i]);
+        true
+    }
+
+    fn fill(&self, s: &mut State, b: usize, at: usize, record: Record) {
+        let r = &mut s.replica[b];
+        if r.log[at] != record {
+            s.violation |= V_HOLE;
+        }
+        r.log[at] = record;
+        r.disk[at] = record;
+        r.hole &= !bit(at);
+    }
+
+    // ---- both ---------------------------------------------------------------------------------
+
+    /// R11. A metadata version is applied as a whole: epoch, role, ISR, min.insync, incarnations.
+    fn apply(&self, s: &mut State, b: usize, to: u8) -> bool {
+        if s.replica[b].applied == NONE || to >= s.versions || to <= s.replica[b].applied {
+            return false;
+        }
+        let old = s.metadata[s.replica[b].applied as usize];
+        let m = s.metadata[to as usize];
+        let r = &mut s.replica[b];
+        r.applied = to;
+        if m.incarnation[b] != r.incarnation && !self.bug(bug::STALE_REGISTRATION) {
+            return true; // older than this process: gives no role
+        }
+        self.pass(r, m.unclean);
+        let newer = m.leader_epoch > r.epoch || (r.role == Role::Unregistered && m.leader_epoch >= r.epoch);
+        if newer && m.leader == b as u8 {
+            r.role = Role::Leader;
+            r.epoch = m.leader_epoch;
+            r.clear_leader();
+            r.matched = 0;
+            r.start = r.len;
+            self.begin_era(s, b);
+            self.advance_hw(s, b);
+        } else if newer {
+            self.follow(s, b, m.leader_epoch);
+        } else if r.role == Role::Leader && r.epoch == m.leader_epoch {
+            for f in 0..N {
+                if m.incarnation[f] != old.incarnation[f] && !self.bug(bug::ACK_NO_INCARNATION) {
+                    r.acked[f] = 0;
+                }
+            }
+            if m.partition_epoch != old.partition_epoch {
+                r.request = 0;
+                r.request_add = 0;
+                r.request_incarnation = 0;
+                r.asked = 0;
+            }
+            self.advance_hw(s, b);
+        } else if r.role == Role::Unregistered {
+            r.role = Role::Follower; // knows a newer epoch from its own log; never with a real controller
+            s.violation |= V_IMPOSSIBLE;
+        }
+        true
+    }
+
+    /// Ghost. What of the committed the uncleanly elected leader has on disk as it begins stays committed.
+    fn begin_era(&self, s: &mut State, b: usize) {
+        let r = s.replica[b];
+        if s.unclean_at == s.era || r.epoch < s.unclean_at {
+            return;
+        }
+        s.era = s.unclean_at;
+        (s.past, s.past_len) = (s.committed, s.committed_len);
+        let n = (0..s.committed_len.min(r.disk_len) as usize).take_while(|&i| r.disk[i] == s.committed[i]).count();
+        if s.avoidable && n < s.committed_len as usize {
+            s.violation |= V_UNCLEAN;
+        }
+        for i in n..L {
+            (s.committed[i], s.committed_epoch[i]) = (0, 0);
+        }
+        s.committed_len = n as u8;
+    }
+
+    /// R12. A process starts: what was durable is there, of the rest some prefix; no role, no memory.
+    fn reboot(&self, s: &mut State, b: usize, keep: u8) -> bool {
+        let old = s.replica[b];
+        let mut r = Replica {
+            incarnation: old.incarnation + 1,
+            applied: NONE,
+            lost: old.lost,
+            passed: old.passed,
+            ..Default::default()
+        };
+        let resurrect = self.bug(bug::TRUNCATE_VOLATILE) && !old.lost;
+        let (from, n) = if resurrect { (old.disk, old.disk_len.max(keep)) } else { (old.log, keep) };
+        for i in 0..n as usize {
+            r.log[i] = if resurrect && i >= old.disk_len as usize { old.log[i] } else { from[i] };
+        }
+        r.len = n;
+        r.hole = old.hole & (bit(n as usize) - 1);
+        r.disk = r.log;
+        r.disk_len = n;
+        r.durable = n; // recovery flushes what it read before it answers anyone
+        r.hw = old.hw.min(n); // the checkpointed HW
+        r.epoch = if n == 0 { 0 } else { epoch_of(r.log[n as usize - 1]) };
+        if self.bug(bug::STALE_REGISTRATION) || self.bug(bug::UNREGISTERED_FOLLOWS) {
+            r.applied = old.applied;
+            if self.bug(bug::STALE_REGISTRATION) && old.applied != NONE {
+                let m = s.metadata[old.applied as usize];
+                if m.leader == b as u8 && m.leader_epoch >= r.epoch {
+                    r.role = Role::Leader;
+                    r.epoch = m.leader_epoch;
+                    r.start = r.len;
+                }
+            }
+        }
+        s.replica[b] = r;
+        true
+    }
+
+    // ---- the controller -----------------------------------------------------------------------
+
+    /// R13. A silent broker is fenced and leaves the ISR.
+    fn fence(&self, s: &mut State, b: usize, choice: u8) -> bool {
+        let mut m = *s.current();
+        let seat = has(m.isr, b);
+        m.fenced |= self.fenced_with(s, &m, b, bug::FENCE_SINGLY);
+        s.due |= s.dark && seat;
+        self.commit(s, m, 0, choice, seat)
+    }
+
+    /// R23. A broker is fenced, and its place in this ISR is left pending: no other member has echoed yet.
+    /// The leader stays, be it fenced; nothing of the partition changes.
+    fn fence_pending(&self, s: &mut State, b: usize) -> bool {
+        let mut m = *s.current();
+        m.fenced |= bit(b);
+        s.due |= s.dark;
+        m.pending() && self.commit(s, m, 0, 0, false)
+    }
+
+    /// R23. `by`, unfenced, echoed after the removal fell due: the fenced leave; it leads if the leader left.
+    /// (If the last unfenced member falls due instead, `fence` or `register` fences all, and all stay.)
+    fn settle(&self, s: &mut State, by: usize) -> bool {
+        let mut m = *s.current();
+        let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
+        if !m.pending() || !has(m.isr & !m.fenced, by) || !(lives(by) || self.bug(bug::SETTLE_SILENT)) {
+            return false;
+        }
+        if has(m.fenced, m.leader as usize) {
+            m.leader = by as u8; // any unfenced member would do (`fence` allows each): a silent one costs a lease more
+        }
+        self.commit(s, m, 0, 0, true)
+    }
+
+    /// R20. Before an entry takes a place in the ISR, another member must be heard of; if none is within
+    /// a lease, all are silent and are fenced in this entry. Here: heard of = its registered process runs.
+    fn fenced_with(&self, s: &State, m: &Meta, b: usize, unordered: u64) -> Mask {
+        let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
+        let heard = members(m.isr & !m.fenced & !bit(b)).any(lives);
+        if heard || !has(m.isr, b) || self.cfg.q || self.bug(unordered) { bit(b) } else { bit(b) | m.isr }
+    }
+
+    /// R13. The fenced leave the ISR if an unfenced member is left; if none is, all stay.
+    fn drop_fenced(&self, m: &mut Meta) {
+        if m.isr & !m.fenced != 0 && self.controller_shrinks(m) {
+            m.isr &= !m.fenced;
+        }
+    }
+
+    /// Option Q: only a leader may shrink, who knows which members hold what.
+    fn controller_shrinks(&self, m: &Meta) -> bool {
+        !self.cfg.q || (self.bug(bug::Q_FENCE_SHRINKS) && size(m.isr) as u32 > m.effective_min())
+    }
+
+    /// R14. A new incarnation: fenced first, so that a leader loses its epoch; a blank or older disk, or
+    /// one whose end is unproved, costs the seat in ISR and ELR, the last seat too. A known hole does not.
+    fn register(&self, s: &mut State, b: usize, choice: u8) -> bool {
+        let mut m = *s.current();
+        let member = has(m.isr, b);
+        if self.cfg.pending && m.pending() && member && has(m.fenced, b) {
+            if self.bug(bug::KEEPS_PENDING) {
+                m.incarnation[b] = s.replica[b].incarnation;
+                s.replica[b].applied = s.versions - 1;
+                s.replica[b].lost = false;
+                return self.commit(s, m, 0, choice, false);
+            }
+            if !self.bug(bug::REGISTER_PENDING) {
+                return false; // R23: waits
+            }
+        }
+        s.due |= s.dark && member;
+        let settle = member || !self.cfg.pending;
+        let lost = s.replica[b].lost && !self.bug(bug::BLANK_STAYS);
+        m.incarnation[b] = s.replica[b].incarnation;
+        let mut gone = 0;
+        if !self.bug(bug::SAME_EPOCH_RESTART) {
+            m.fenced |= if member && has(m.fenced, b) && self.bug(bug::REGISTER_PENDING) {
+                0
+            } else {
+                self.fenced_with(s, s.current(), b, bug::REGISTER_FIRST)
+            };
+            if settle {
+                self.drop_fenced(&mut m);
+            }
+        }
+        if s.replica[b].hole != 0 && size(m.isr) > 1 && self.bug(bug::HOLE_YIELDS) {
+            m.isr &= !bit(b);
+        }
+        let seat = has(m.isr, b) || (has(s.current().isr | s.current().elr, b) && size(m.isr) < m.effective_min());
+        let lost = lost && (seat || !self.bug(bug::HOT_COPY));
+        if lost {
+            if !(self.bug(bug::BLANK_LAST_STAYS) && m.isr == bit(b)) {
+                m.isr &= !bit(b);
+            }
+            gone = bit(b);
+        }
+        if self.bug(bug::REMEMBERED) && !lost && has(s.current().isr, b) {
+            m.elr |= bit(b);
+        }
+        // The broker will apply what follows its own registration only.
+        if s.replica[b].applied == NONE {
+            s.replica[b].applied = s.versions - 1;
+        }
+        let before = s.versions;
+        if !self.commit(s, m, gone, choice, settle) {
+            return false;
+        }
+        debug_assert!(s.versions > before || s.versions as usize <= H);
+        s.replica[b].lost = false;
+        true
+    }
+
+    /// R9. AlterPartition: refused unless leader epoch, partition epoch and the added member's
+    /// incarnation are current and the member is not fenced.
+    fn on_alter(&self, s: &mut State, msg: Msg) -> bool {
+        let Msg::Alter { from, epoch, pepoch, isr, add, incarnation } = msg else { return false };
+        let mut m = *s.current();
+        if m.leader != from || m.leader_epoch != epoch || m.partition_epoch != pepoch {
+            return false;
+        }
+        if isr & !m.replicas != 0 || (self.cfg.pending && m.pending() && !self.bug(bug::ALTER_PENDING)) {
+            return false; // R23: waits
+        }
+        if add != NONE {
+            if has(m.fenced, add as usize) {
+                return false;
+            }
+            if m.incarnation[add as usize] != incarnation && !self.bug(bug::NO_INCARNATION_ALTER) {
+                return false;
+            }
+        }
+        if self.cfg.q && size(isr) < m.effective_min() {
+            return false;
+        }
+        if add != NONE {
+            let r = &s.replica[add as usize];
+            if r.incarnation == m.incarnation[add as usize] && r.hole & (bit(s.committed_len as usize) - 1) != 0 {
+                s.violation |= V_HOLE;
+            }
+        }
+        m.isr = isr;
+        let unchanged = isr == s.current().isr;
+        if unchanged {
+            m.partition_epoch += 1;
+        }
+        let taken = self.commit(s, m, 0, 0, false);
+        if taken && s.dark && !s.due && !self.bug(bug::IN_FLIGHT_STRICT) {
+            s.cold &= s.current().isr | s.current().elr; // as if taken before the power loss
+        }
+        taken
+    }
+
+    /// R15, R16. ELR and leader follow from the new ISR, fencing and replica set; then one record.
+    /// `settle`: the entry takes the places of the fenced (R13); else they stay as they are (R23).
+    fn commit(&self, s: &mut State, mut m: Meta, gone: Mask, choice: u8, settle: bool) -> bool {
+        let old = *s.current();
+        let once = (old.isr | old.elr) & m.replicas & !gone;
+        let remembered = if self.bug(bug::REMEMBERED) { m.elr & !gone } else { 0 };
+        let elr = |m: &Meta| {
+            if remembered & !m.isr != 0 {
+                remembered & !m.isr
+            } else if size(m.isr) >= m.effective_min() {
+                if self.bug(bug::STALE_ELR) { old.elr & m.replicas & !m.isr & !gone } else { 0 }
+            } else {
+                once & !m.isr
+            }
+        };
+        m.isr &= m.replicas;
+        if settle || !self.cfg.pending {
+            self.drop_fenced(&mut m);
+        }
+        m.elr = elr(&m);
+        let valid = m.leader != NONE
+            && has(m.isr, m.leader as usize)
+            && (!has(m.fenced, m.leader as usize) || (self.cfg.pending && m.pending()));
+        if valid {
+            if choice > 0 {
+                return false;
+            }
+        } else if self.cfg.q {
+            if choice > 0 {
+                return false;
+            }
+            m.leader = NONE; // an election round: the members must first promise the new epoch
+        } else {
+            let mut pool = m.isr & !m.fenced;
+            let from_elr = pool == 0 && !self.bug(bug::LAST_IS_ALL);
+            if from_elr {
+                pool = m.elr & !m.fenced;
+            }
+            match members(pool).nth(choice as usize) {
+                Some(b) => {
+                    m.leader = b as u8;
+                    if from_elr {
+                        m.isr = bit(b);
+                        m.elr = elr(&m);
+                    }
+                }
+                None if pool == 0 && choice == 0 => m.leader = NONE,
+                None => return false,
+            }
+        }
+        if m.leader != old.leader || (self.cfg.q && m.leader == NONE && old.leader != NONE) {
+            m.leader_epoch += 1;
+        }
+        let p = |m: &Meta| (m.leader, m.leader_epoch, m.isr, m.elr, m.replicas, m.min);
+        if p(&m) != p(&old) && m.partition_epoch == old.partition_epoch {
+            m.partition_epoch += 1;
+        }
+        self.push(s, m)
+    }
+
+    /// R22. Any unfenced replica, if no seat can lead; the old seats are void.
+    fn may_be_unclean(&self, m: &Meta) -> bool {
+        (m.isr | m.elr) & !m.fenced == 0 || self.bug(bug::UNCLEAN_EARLY)
+    }
+
+    fn elect_uncleanly(&self, s: &mut State, b: usize) -> bool {
+        let mut m = *s.current();
+        if self.bug(bug::UNCLEAN_EARLY) {
+            m.fenced |= m.isr; // the last ISR member dies; instead of an ELR member another is elected
+        }
+        let seats = (m.isr | m.elr) & !m.fenced;
+        s.avoidable = members(seats).any(|f| m.incarnation[f] == s.replica[f].incarnation);
+        m.leader = b as u8;
+        m.leader_epoch += 1;
+        m.partition_epoch += 1;
+        m.isr = bit(b);
+        m.elr = 0;
+        s.unclean_at = m.leader_epoch;
+        if !self.bug(bug::UNCLEAN_UNMARKED) {
+            m.unclean = m.leader_epoch;
+        }
+        self.push(s, m)
+    }
+
+    fn push(&self, s: &mut State, m: Meta) -> bool {
+        if m.leader_epoch > self.cfg.epochs || m.partition_epoch > self.cfg.pepochs {
+            return false;
+        }
+        s.trim();
+        if s.versions as usize == H || s.versions > self.cfg.lag {
+            return false;
+        }
+        s.metadata[s.versions as usize] = m;
+        s.versions += 1;
+        true
+    }
+
+    /// Option Q. `heard` have applied the election's epoch and reported (last epoch, durable end).
+    fn q_elect(&self, s: &mut State, heard: Mask, best: usize) -> bool {
+        let cur = *s.current();
+        let promised = |b: usize| {
+            let r = &s.replica[b];
+            self.bug(bug::Q_NOPROMISE)
+                || (r.role != Role::Unregistered && r.epoch == cur.leader_epoch && cur.incarnation[b] == r.incarnation)
+        };
+        let need = size(cur.isr) + 1 - cur.effective_min().min(size(cur.isr));
+        let need = if self.bug(bug::Q_SMALL) { need.saturating_sub(1).max(1) } else { need };
+        if heard & !cur.isr != 0 || size(heard) < need || !members(heard).all(promised) {
+            return false;
+        }
+        let rank = |b: usize| {
+            let r = &s.replica[b];
+            let last = if r.durable == 0 { 0 } else { epoch_of(r.log[r.durable as usize - 1]) };
+            (last, r.durable)
+        };
+        if cur.leader != NONE || !has(heard & !cur.fenced, best) {
+            return false;
+        }
+        if members(heard).any(|b| rank(b) > rank(best)) {
+            return false;
+        }
+        let mut m = cur;
+        m.leader = best as u8;
+        m.leader_epoch += 1;
+        m.partition_epoch += 1;
+        self.push(s, m)
+    }
+}
+
+impl Replica {
+    fn clear_leader(&mut self) {
+        self.start = 0;
+        self.acked = [0; N];
+        self.request = 0;
+        self.request_add = 0;
+        self.request_incarnation = 0;
+        self.asked = 0;
+    }
+}
+
+impl State {
+    pub fn current(&self) -> &Meta {
+        &self.metadata[self.versions as usize - 1]
+    }
+
+    fn first_needed(&self) -> u8 {
+        self.replica.iter().map(|r| r.applied).filter(|&a| a != NONE).min().unwrap_or(self.versions - 1)
+    }
+
+    fn trimmable(&self) -> bool {
+        self.first_needed() > 0
+    }
+
+    /// Drop the versions that every broker has applied.
+    fn trim(&mut self) {
+        let d = self.first_needed();
+        if d == 0 {
+            return;
+        }
+        for i in 0..H {
+            self.metadata[i] =
+                if i + (d as usize) < self.versions as usize { self.metadata[i + d as usize] } else { Meta::default() };
+        }
+        self.versions -= d;
+        for r in &mut self.replica {
+            if r.applied != NONE {
+                r.applied -= d;
+            }
+        }
+    }
+
+    fn park(&mut self, limit: usize, m: Msg) -> bool {
+        if self.parked.contains(&Some(m)) {
+            return false;
+        }
+        let Some(slot) = self.parked[..limit].iter().position(|p| p.is_none()) else { return false };
+        self.parked[slot] = Some(m);
+        self.parked[..limit].sort();
+        true
+    }
+
+    fn alter_msg(&self, l: usize) -> Msg {
+        let r = &self.replica[l];
+        let pepoch = self.metadata[r.applied as usize].partition_epoch;
+        Msg::Alter {
+            from: l as u8,
+            epoch: r.epoch,
+            pepoch,
+            isr: r.request,
+            add: r.request_add,
+            incarnation: r.request_incarnation,
+        }
+    }
+
+    pub fn common_point(&self, a: usize, b: usize) -> u8 {
+        let (a, b) = (&self.replica[a], &self.replica[b]);
+        (0..a.len.min(b.len)).take_while(|&i| epoch_of(a.log[i as usize]) == epoch_of(b.log[i as usize])).count() as u8
+    }
+}
+
+// ---- symmetry: states that differ only in the names of the brokers are one state -----------------
+
+const PERMUTATIONS: [[usize; N]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+struct Mix(u64);
+impl Mix {
+    fn put(&mut self, w: u64) {
+        let x = (self.0 ^ w).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        self.0 = (x ^ (x >> 29)).rotate_left(23);
+    }
+    fn bytes(&mut self, b: &[u8]) {
+        let mut w = 0u64;
+        for chunk in b.chunks(8) {
+            for &x in chunk {
+                w = w << 8 | x as u64;
+            }
+            self.put(w);
+            w = 0;
+        }
+    }
+}
+
+impl State {
+    fn digest(&self, p: &[usize; N]) -> u64 {
+        // p[i] = which broker is called i
+        let mut name = [0u8; 8];
+        for i in 0..N {
+            name[p[i]] = i as u8;
+        }
+        name[NONE as usize] = NONE;
+        let mask = |m: Mask| (0..N).fold(0u8, |a, i| a | ((m >> p[i]) & 1) << i);
+        let mut h = Mix(0x1234_5678);
+        for m in &self.metadata[..self.versions as usize] {
+            h.bytes(&[
+                name[m.leader as usize],
+                m.leader_epoch,
+                m.partition_epoch,
+                mask(m.isr),
+                mask(m.elr),
+                mask(m.fenced),
+                mask(m.replicas),
+                m.min,
+            ]);
+            h.bytes(&[m.unclean, m.incarnation[p[0]], m.incarnation[p[1]], m.incarnation[p[2]]]);
+        }
+        for i in 0..N {
+            let r = &self.replica[p[i]];
+            h.bytes(&[r.incarnation, r.applied, r.role as u8, r.epoch, r.len, r.disk_len, r.durable, r.matched]);
+            h.bytes(&[r.log[0], r.log[1], r.log[2], r.log[3], r.disk[0], r.disk[1], r.disk[2], r.disk[3]]);
+            let add = if r.request == 0 { 0 } else { name[r.request_add as usize] };
+            h.bytes(&[r.hw, r.lost as u8, r.start, r.acked[p[0]], r.acked[p[1]], r.acked[p[2]], mask(r.request), add]);
+            h.bytes(&[r.request_incarnation, mask(r.asked), r.passed, r.hole]);
+        }
+        let mut q = self.parked.map(|m| {
+            m.map(|m| match m {
+                Msg::Append { to, epoch, unclean, base, prev, record, hw } => {
+                    Msg::Append { to: name[to as usize], epoch, unclean, base, prev, record, hw }
+                }
+                Msg::Ack { from, epoch, incarnation, end } => {
+                    Msg::Ack { from: name[from as usize], epoch, incarnation, end }
+                }
+                Msg::Alter { from, epoch, pepoch, isr, add, incarnation } => Msg::Alter {
+                    from: name[from as usize],
+                    epoch,
+                    pepoch,
+                    isr: mask(isr),
+                    add: name[add as usize],
+                    incarnation,
+                },
+                Msg::Truncate { to, epoch, end } => Msg::Truncate { to: name[to as usize], epoch, end },
+            })
+        });
+        q.sort();
+        for m in q {
+            match m {
+                None => h.put(0),
+                Some(Msg::Append { to, epoch, unclean, base, prev, record, hw }) => {
+                    h.bytes(&[1, to, epoch, base, prev, record, hw, unclean])
+                }
+                Some(Msg::Ack { from, epoch, incarnation, end }) => h.bytes(&[2, from, epoch, incarnation, end]),
+                Some(Msg::Alter { from, epoch, pepoch, isr, add, incarnation }) => {
+                    h.bytes(&[3, from, epoch, pepoch, isr, add, incarnation])
+                }
+                Some(Msg::Truncate { to, epoch, end }) => h.bytes(&[4, to, epoch, end]),
+            }
+        }
+        h.bytes(&[self.next_id, self.reboots, self.losses, self.committed_len, self.violation]);
+        h.bytes(&self.committed);
+        h.bytes(&self.committed_epoch);
+        h.bytes(&self.past);
+        h.bytes(&[
+            self.unclean_at,
+            self.avoidable as u8,
+            self.era,
+            self.past_len,
+            self.damages,
+            self.dark as u8 | (self.due as u8) << 1,
+            mask(self.dead),
+            mask(self.cold),
+        ]);
+        h.0
+    }
+}
+
+impl Hash for State {
+    fn hash<S: Hasher>(&self, out: &mut S) {
+        let d = PERMUTATIONS.iter().map(|p| self.digest(p)).min().unwrap();
+        out.write_u64(d);
+    }
+}

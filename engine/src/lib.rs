@@ -27,12 +27,14 @@ mod golden;
 pub mod inspect;
 pub mod io;
 pub mod limits;
+pub mod link;
 pub mod log;
 pub mod metadata;
 pub mod node;
 #[cfg(feature = "planted")]
 pub mod planted;
-pub(crate) mod quorum;
+pub mod quorum;
+pub mod replication;
 pub mod shard;
 pub mod sharing;
 pub mod stats;

@@ -190,9 +190,117 @@ pub enum Bug {
     LargeBatchNotAdopted,
     /// A coordinator learns that a record is too large when it has decided, and loads its state anew.
     LargeRecordReloads,
+    /// The high watermark does not wait for a follower that was asked into the ISR (`hw-committed-isr`).
+    HwOverCommittedIsr,
+    /// A follower acknowledges what it has in memory (`ack-before-durable`).
+    AckBeforeDurable,
+    /// The high watermark moves while the ISR is below its minimum (`hw-under-min-isr`).
+    HwUnderMinIsr,
+    /// A follower joins the ISR behind the start of the leader's epoch (`expand-behind-epoch-start`).
+    ExpandBehindEpochStart,
+    /// A new follower cuts its log at its high watermark (`truncate-to-hw`).
+    TruncateToHw,
+    /// A follower takes an append of an older epoch than it knows (`zombie-append`).
+    ZombieAppend,
+    /// A broker keeps its seats with a blank or older disk (`blank-disk-stays`).
+    BlankDiskStays,
+    /// An append fits whatever the epoch before it is (`match-offset-only`).
+    MatchOffsetOnly,
+    /// The ELR stays when the ISR is at its minimum again (`stale-elr`).
+    StaleElr,
+    /// Any process of a broker joins the ISR for the one that was in sync (`alter-without-incarnation`).
+    AlterWithoutIncarnation,
+    /// A broker registers without being fenced (`restart-keeps-epoch`).
+    RestartKeepsEpoch,
+    /// A leader forgets whom it has asked for when that is refused (`drop-pending-on-reject`).
+    DropPendingOnReject,
+    /// Those that were asked for count towards the ISR's minimum (`min-isr-over-maximal`).
+    MinIsrOverMaximal,
+    /// A new leader shows its high watermark at once (`new-leader-exposes-known-hw`).
+    NewLeaderExposes,
+    /// A follower takes the high watermark before its log is known to fit (`follower-hw-unmatched`).
+    FollowerHwUnmatched,
+    /// A follower acknowledges more than is known to fit (`ack-unmatched`).
+    AckUnmatched,
+    /// What one process of a follower has acknowledged counts for the next (`ack-without-incarnation`).
+    AckWithoutIncarnation,
+    /// The last member of the ISR keeps its seat with a blank disk (`blank-last-isr-stays`).
+    BlankLastIsrStays,
+    /// A process takes appends before it has applied its registration (`unregistered-follows`).
+    UnregisteredFollows,
+    /// A process takes roles from metadata that is older than itself (`stale-registration-leads`).
+    StaleRegistrationLeads,
+    /// A leader does not wait for whom it has asked out (`shrink-before-commit`).
+    ShrinkBeforeCommit,
+    /// A refused change of the ISR is only ever repeated (`no-withdraw`).
+    NoWithdraw,
+    /// Only members of the ISR are elected (`elr-never-elected`).
+    ElrNeverElected,
+    /// An unclean election does not say that it is one (`unclean-unmarked`).
+    UncleanUnmarked,
+    /// A high watermark outlives an unclean election (`hw-kept-across-unclean`).
+    HwKeptAcrossUnclean,
+    /// Only metadata tells of an unclean election (`unclean-not-in-append`).
+    UncleanNotInAppend,
+    /// The fenced leave the ISR although nobody has outlived them (`settle-without-echo`).
+    SettleWithoutEcho,
+    /// An ISR is changed for its leader while a removal is pending (`alter-while-pending`).
+    AlterWhilePending,
+    /// A broker registers while its removal is pending (`registration-keeps-pending`).
+    RegisterWhilePending,
+    /// A leader does not wait for a fenced member of the ISR (`hw-skips-pending`).
+    HwSkipsPending,
+    /// A registration is decided whenever it was sent.
+    LateRegistration,
+    /// A blank hello counts for a founding whenever it was sent (`stale-hello`).
+    StaleHello,
+    /// An offer from before a second round is accepted after it (`late-offer`).
+    LateOffer,
+    /// A founding is accepted by another directory than it names (`accept-by-node`).
+    AcceptByNode,
+    /// Nodes with different lists found together (`lists-not-compared`).
+    ListsNotCompared,
 }
 
 impl Bug {
+    /// Errors of the model `replication`: `engine/tests/cluster` plants them.
+    pub const OF_REPLICATION: [Bug; 31] = [
+        Bug::HwOverCommittedIsr,
+        Bug::AckBeforeDurable,
+        Bug::HwUnderMinIsr,
+        Bug::ExpandBehindEpochStart,
+        Bug::TruncateToHw,
+        Bug::ZombieAppend,
+        Bug::BlankDiskStays,
+        Bug::MatchOffsetOnly,
+        Bug::StaleElr,
+        Bug::AlterWithoutIncarnation,
+        Bug::RestartKeepsEpoch,
+        Bug::DropPendingOnReject,
+        Bug::MinIsrOverMaximal,
+        Bug::NewLeaderExposes,
+        Bug::FollowerHwUnmatched,
+        Bug::AckUnmatched,
+        Bug::AckWithoutIncarnation,
+        Bug::BlankLastIsrStays,
+        Bug::UnregisteredFollows,
+        Bug::StaleRegistrationLeads,
+        Bug::ShrinkBeforeCommit,
+        Bug::NoWithdraw,
+        Bug::ElrNeverElected,
+        Bug::UncleanUnmarked,
+        Bug::HwKeptAcrossUnclean,
+        Bug::UncleanNotInAppend,
+        Bug::SettleWithoutEcho,
+        Bug::AlterWhilePending,
+        Bug::RegisterWhilePending,
+        Bug::HwSkipsPending,
+        Bug::LateRegistration,
+    ];
+
+    /// Errors of the model `founding`: `engine/tests/cluster` plants them.
+    pub const OF_FOUNDING: [Bug; 4] = [Bug::StaleHello, Bug::LateOffer, Bug::AcceptByNode, Bug::ListsNotCompared];
+
     /// Those that only logs which grow old, are cut or move show: `engine/tests/node` plants them.
     pub const OF_LOGS: [Bug; 41] = [
         Bug::StartAheadOfJournal,

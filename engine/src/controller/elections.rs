@@ -1,12 +1,12 @@
-//! Leader elections and reassignments that clients ask for, as a cluster of one broker answers them.
+//! Leader elections and reassignments that clients ask for.
 //!
-//! With one broker there is nobody else to lead or to hold a partition, so nothing here makes a record: an
-//! election is not needed, and a reassignment to the one broker is complete at once. Messages have the words of
+//! A reassignment is only checked: one to the one broker that there is so far is complete at once. Messages have the words of
 //! Kafka's `ReplicationControlManager`.
 
 use super::request::shown;
-use crate::metadata::image::MetadataImage;
-use crate::metadata::records::PartitionState;
+use super::seats::Change;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal};
 
 /// Which replica shall lead.
@@ -29,24 +29,36 @@ impl ElectionType {
     }
 }
 
-/// Elects a partition's leader.
+/// The record by which another replica leads a partition (rules R16 and R22 of the model `replication`).
 ///
 /// # Errors
 /// ELECTION_NOT_NEEDED if it leads already; or why no other can.
-pub fn elect(image: &MetadataImage, kind: ElectionType, topic: &str, partition: i32) -> Result<(), Refusal> {
+pub fn elect(
+    image: &MetadataImage,
+    kind: ElectionType,
+    topic: &str,
+    partition: i32,
+) -> Result<MetadataRecord, Refusal> {
     let unknown = |what: String| Refusal::new(ErrorCode::UnknownTopicOrPartition, what);
-    if image.topic(topic).is_none() {
-        return Err(unknown(format!("No such topic as {}", shown(topic))));
-    }
+    let known = image.topic(topic).ok_or_else(|| unknown(format!("No such topic as {}", shown(topic))))?;
     let state = state_of(image, topic, partition)
         .ok_or_else(|| unknown(format!("No such partition as {topic}-{partition}")))?;
-    let preferred = state.replicas.first().copied().unwrap_or(-1);
-    match kind {
-        ElectionType::Preferred if state.leader == preferred => Err(Refusal::plain(ErrorCode::ElectionNotNeeded)),
-        ElectionType::Preferred => Err(Refusal::plain(ErrorCode::PreferredLeaderNotAvailable)),
-        ElectionType::Unclean if state.leader >= 0 => Err(Refusal::plain(ErrorCode::ElectionNotNeeded)),
-        ElectionType::Unclean => Err(Refusal::plain(ErrorCode::EligibleLeadersNotAvailable)),
-    }
+    let (preferred, unfenced) = (state.replicas[0], state.replicas.iter().find(|replica| !image.is_fenced(**replica)));
+    let change = Change::of(image, state, image.min_insync_replicas(known));
+    let change = match kind {
+        ElectionType::Preferred if state.leader == preferred => Err(ErrorCode::ElectionNotNeeded),
+        ElectionType::Preferred if unfenced == Some(&preferred) && state.isr.contains(&preferred) => {
+            Ok(change.led_by(preferred))
+        }
+        ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
+        // Whoever has a seat and is not fenced has been elected already.
+        ElectionType::Unclean if state.leader != NO_LEADER => Err(ErrorCode::ElectionNotNeeded),
+        ElectionType::Unclean => {
+            unfenced.map(|replica| change.led_uncleanly_by(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
+        }
+    };
+    let state = change.map_err(Refusal::plain)?.conclude().expect("it has another leader");
+    Ok(MetadataRecord::Partition { topic_id: known.id, partition, state })
 }
 
 /// Moves a partition to `replicas`, or with `None` takes a move back. `brokers` are those that there are.

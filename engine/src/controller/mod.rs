@@ -6,15 +6,19 @@
 
 pub(crate) mod acls;
 mod alter;
+pub mod brokers;
 pub mod describe;
 mod dynamic_configs;
 pub mod elections;
 pub mod features;
+mod isr;
 mod placement;
 pub(crate) mod producer_ids;
 pub mod quotas;
 pub mod request;
 pub mod scram;
+mod seats;
+pub mod sessions;
 pub mod topics;
 
 use std::sync::Arc;
@@ -27,8 +31,8 @@ pub use request::{
 
 use crate::io::Pace;
 use crate::metadata::image::ApplyError;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal, random_id};
+use crate::protocol::{ErrorCode, Refusal};
 
 /// What a decision is made on, and the records that it becomes.
 pub(crate) struct Context<'a> {
@@ -43,19 +47,6 @@ pub(crate) struct Context<'a> {
     pace: &'a Pace,
 }
 
-impl Context<'_> {
-    /// A random id that is not zero and whose text does not begin with '-' (as `Uuid.randomUuid` of Kafka).
-    fn random_uuid(&mut self) -> Uuid {
-        loop {
-            let bits = u128::from((self.random)()) << 64 | u128::from((self.random)());
-            let id = Uuid(bits.to_be_bytes());
-            if !id.is_zero() && !id.to_string().starts_with('-') {
-                return id;
-            }
-        }
-    }
-}
-
 /// How much of the cluster there is memory for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Bounds {
@@ -66,9 +57,10 @@ pub(crate) struct Bounds {
 }
 
 /// What a request becomes.
-pub(crate) struct Decision {
+pub struct Decision {
     /// The changes. Without any the reply may leave at once.
     pub records: Vec<MetadataRecord>,
+    /// What its sender is told.
     pub reply: ControllerReply,
     /// What the controller is when the records are durable.
     pub after: Controller,
@@ -76,7 +68,7 @@ pub(crate) struct Decision {
 
 /// The newest image, and how requests change it. A clone is a draft: it shares all that does not change.
 #[derive(Debug, Clone)]
-pub(crate) struct Controller {
+pub struct Controller {
     image: Arc<MetadataImage>,
     settings: Arc<Settings>,
     most: Bounds,
@@ -84,7 +76,7 @@ pub(crate) struct Controller {
 
 impl Controller {
     /// The controller of a cluster that has no records yet.
-    pub(crate) fn new(settings: Arc<Settings>) -> Controller {
+    pub fn new(settings: Arc<Settings>) -> Controller {
         let most = Bounds { partitions: usize::MAX, setting_bytes: usize::MAX };
         Controller { image: Arc::default(), settings, most }
     }
@@ -95,17 +87,12 @@ impl Controller {
     }
 
     /// The newest image.
-    pub(crate) fn image(&self) -> &Arc<MetadataImage> {
+    pub fn image(&self) -> &Arc<MetadataImage> {
         &self.image
     }
 
     /// Decides a request on the newest image, which stays as it is.
-    pub(crate) async fn handle(
-        &self,
-        request: &ControllerRequest,
-        random: &mut dyn FnMut() -> u64,
-        pace: &Pace,
-    ) -> Decision {
+    pub async fn handle(&self, request: &ControllerRequest, random: &mut dyn FnMut() -> u64, pace: &Pace) -> Decision {
         let mut context = self.context(random, pace);
         let reply = match request {
             ControllerRequest::CreateTopics { topics, validate_only } => {
@@ -130,6 +117,22 @@ impl Controller {
                 context.records.push(MetadataRecord::RegisterBroker(broker.clone()));
                 ControllerReply::RegisterBroker(Ok(()))
             }
+            ControllerRequest::JoinCluster(registration) => {
+                ControllerReply::JoinCluster(brokers::register(&mut context, registration).await)
+            }
+            ControllerRequest::FenceBrokers(fencing) => {
+                ControllerReply::Pending(Ok(brokers::fence(&mut context, fencing).await))
+            }
+            ControllerRequest::UnfenceBrokers(ids) => {
+                ControllerReply::Pending(Ok(brokers::unfence(&mut context, ids).await))
+            }
+            ControllerRequest::AlterPartitions(changes) => {
+                ControllerReply::AlterPartitions(isr::alter(&mut context, changes).await)
+            }
+            ControllerRequest::ElectLeader { kind, topic, partition } => {
+                let record = elections::elect(&self.image, *kind, topic, *partition);
+                ControllerReply::ElectLeader(record.map(|record| context.records.push(record)))
+            }
             ControllerRequest::CreateAcls(bindings) => {
                 ControllerReply::CreateAcls(acls::create(&mut context, bindings).await)
             }
@@ -146,8 +149,13 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
+        let mut after = self.with(&context.records);
+        if context.records.iter().any(isr::sets_min) {
+            let following = isr::follow_min(&context, &after.image).await;
+            after = after.with(&following);
+            context.records.extend(following);
+        }
         let records = context.records;
-        let after = self.with(&records);
         match self.has_memory_for(&after) || makes_internal(&records) {
             true => Decision { records, reply, after },
             false => {
@@ -178,8 +186,7 @@ impl Controller {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        let mut records =
-            vec![MetadataRecord::Cluster { id: self.context(random, &Pace::default()).random_uuid().to_string() }];
+        let mut records = vec![MetadataRecord::Cluster { id: random_id(random).to_string() }];
         records.extend(features::min_insync_replicas(&self.image, &self.settings));
         records
     }
@@ -188,7 +195,7 @@ impl Controller {
     ///
     /// # Errors
     /// If a record does not fit. The controller is then of no use.
-    pub(crate) fn apply(&mut self, records: &[MetadataRecord], last_offset: i64) -> Result<(), ApplyError> {
+    pub fn apply(&mut self, records: &[MetadataRecord], last_offset: i64) -> Result<(), ApplyError> {
         assert!(last_offset >= self.image.offset, "an image does not go back");
         let image = Arc::make_mut(&mut self.image);
         records.iter().try_for_each(|record| image.apply(record))?;

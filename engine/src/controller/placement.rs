@@ -37,17 +37,31 @@ pub(super) fn of_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Resul
     }
     // What is too many is refused by its number: no need to place two thousand million first.
     let partitions = usize::try_from(partitions).expect("checked above").min(MAX_PARTITIONS_PER_REQUEST + 1);
-    Ok(place(context, partitions, usize::try_from(replication_factor).expect("checked above")))
+    place(context, partitions, usize::try_from(replication_factor).expect("checked above"))
 }
 
-/// Places `partitions` new partitions.
-pub(super) fn place(context: &mut Context<'_>, partitions: usize, replication_factor: usize) -> Vec<Vec<i32>> {
-    let brokers = &context.brokers;
-    let start = (context.random)() as usize % brokers.len();
-    let replicas = |partition: usize| {
-        (0..replication_factor.min(brokers.len())).map(|n| brokers[(start + partition + n) % brokers.len()]).collect()
-    };
-    (0..partitions).map(replicas).collect()
+/// Places `partitions` new partitions: on fenced brokers only where the others are too few, and never led by one.
+pub(super) fn place(
+    context: &mut Context<'_>,
+    partitions: usize,
+    replication_factor: usize,
+) -> Result<Vec<Vec<i32>>, Refusal> {
+    let (fenced, unfenced): (Vec<i32>, Vec<i32>) = context.brokers.iter().partition(|id| context.image.is_fenced(**id));
+    if unfenced.is_empty() {
+        let why = format!(
+            "Unable to replicate the partition {replication_factor} time(s): All brokers are currently fenced."
+        );
+        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+    }
+    let start = (context.random)() as usize % context.brokers.len();
+    let replicas =
+        |partition| round(&unfenced, partition).chain(round(&fenced, partition)).take(replication_factor).collect();
+    Ok((start..start + partitions).map(replicas).collect())
+}
+
+/// All of them, from the `first` on.
+fn round(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
+    (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
 }
 
 fn assigned(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Refusal> {
@@ -97,6 +111,9 @@ pub(super) fn check_assignment(
         if replicas[..n].contains(broker) {
             return invalid(format!("The manual partition assignment includes the broker {broker} more than once."));
         }
+    }
+    if replicas.iter().all(|broker| context.image.is_fenced(*broker)) {
+        return invalid("All brokers specified in the manual partition assignment are fenced.".to_owned());
     }
     match replication_factor {
         Some(factor) if factor != replicas.len() => invalid(format!(

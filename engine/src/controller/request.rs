@@ -5,13 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
+use super::elections::ElectionType;
 use super::features::FeatureUpdate;
 use super::quotas::QuotaAlteration;
 use super::scram::ScramAlteration;
+use crate::log::PartitionId;
 use crate::metadata::acls::{AclBinding, AclFilter};
 use crate::metadata::brokers::Broker;
-use crate::protocol::{Refusal, Uuid};
+use crate::metadata::partitions::IsrChange;
+use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// A config's name and value; a value must be there, but a message may lack it.
 pub type Setting = (String, Option<String>);
@@ -54,8 +58,25 @@ pub enum ControllerRequest {
         /// How many, 1 to [`super::producer_ids::MAX_BLOCK`]; what lies outside is brought inside.
         count: i32,
     },
-    /// A broker has started.
+    /// The broker has started that is the whole cluster: it is never fenced.
     RegisterBroker(Broker),
+    /// A broker has started that may be one of several, and [`super::sessions`] has admitted it.
+    JoinCluster(Registration),
+    /// Fence brokers, and settle what is pending.
+    FenceBrokers(Fencing),
+    /// Unfence brokers.
+    UnfenceBrokers(BTreeSet<i32>),
+    /// Change ISRs, as their leaders ask.
+    AlterPartitions(Vec<(PartitionId, IsrChange)>),
+    /// Have another replica lead a partition.
+    ElectLeader {
+        /// Which.
+        kind: ElectionType,
+        /// The topic's name.
+        topic: String,
+        /// The partition's index.
+        partition: i32,
+    },
     /// Add ACLs.
     CreateAcls(Vec<AclBinding>),
     /// Remove the ACLs that filters mean.
@@ -198,6 +219,14 @@ pub enum ControllerReply {
     AllocateProducerIds(Result<ProducerIds, Refusal>),
     /// Whether the broker is registered.
     RegisterBroker(Result<(), Refusal>),
+    /// The broker's epoch.
+    JoinCluster(Result<i64, Refusal>),
+    /// After brokers were fenced or unfenced: the fenced ones that still stand in an ISR beside unfenced ones.
+    Pending(Result<BTreeSet<i32>, Refusal>),
+    /// One result for each partition.
+    AlterPartitions(Vec<Result<(), ErrorCode>>),
+    /// Whether another one leads now.
+    ElectLeader(Result<(), Refusal>),
     /// One result for each ACL.
     CreateAcls(Vec<Result<(), Refusal>>),
     /// For each filter the ACLs that it removed.
@@ -295,6 +324,14 @@ impl ControllerRequest {
             ),
             ControllerRequest::AllocateProducerIds { .. } => ControllerReply::AllocateProducerIds(Err(why.clone())),
             ControllerRequest::RegisterBroker(_) => ControllerReply::RegisterBroker(refuse()),
+            ControllerRequest::JoinCluster(_) => ControllerReply::JoinCluster(Err(why.clone())),
+            ControllerRequest::FenceBrokers(_) | ControllerRequest::UnfenceBrokers(_) => {
+                ControllerReply::Pending(Err(why.clone()))
+            }
+            ControllerRequest::AlterPartitions(changes) => {
+                ControllerReply::AlterPartitions(vec![Err(why.error); changes.len()])
+            }
+            ControllerRequest::ElectLeader { .. } => ControllerReply::ElectLeader(refuse()),
             ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| refuse()).collect()),
             ControllerRequest::DeleteAcls(filters) => {
                 ControllerReply::DeleteAcls(filters.iter().map(|_| Err(why.clone())).collect())

@@ -11,8 +11,9 @@ use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::configs::topic_configs;
 use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION};
 use crate::metadata::image::Topic;
-use crate::metadata::records::{self, PartitionState};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::metadata::partitions::PartitionState;
+use crate::metadata::records;
+use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// A controller whose records take effect at once.
 struct Cluster {
@@ -25,7 +26,7 @@ impl Cluster {
         let configs = static_configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let settings = Settings::new(1, configs.collect()).expect("valid settings");
         let mut cluster = Cluster { controller: Controller::new(settings), chance: 0 };
-        let broker = Broker { id: 1, incarnation: Uuid::ZERO, endpoints: Vec::new(), rack: None, shards: 1 };
+        let broker = Broker { id: 1, shards: 1, ..Broker::default() };
         cluster.handle(ControllerRequest::RegisterBroker(broker));
         cluster
     }
@@ -645,7 +646,7 @@ fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
     let image = MetadataImage::default();
     let refusals = [
         refused,
-        elections::elect(&image, elections::ElectionType::Preferred, &name, 0),
+        elections::elect(&image, elections::ElectionType::Preferred, &name, 0).map(drop),
         elections::reassign(&image, &[1], &name, 0, None, false),
     ];
     for refused in refusals {

@@ -13,8 +13,8 @@ use crate::coordinator::Kind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::topic_configs;
 use crate::metadata::image::Topic;
-use crate::metadata::is_internal;
-use crate::metadata::records::{MetadataRecord, PartitionState};
+use crate::metadata::partitions::PartitionState;
+use crate::metadata::{MetadataRecord, is_internal, random_id};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// The longest topic name (`Topic.java`): directories are named after topics.
@@ -177,7 +177,7 @@ fn settings(configs: &[Setting]) -> Result<BTreeMap<String, String>, Refusal> {
 /// A random id; never one whose text begins with '-', which command lines would take for an option.
 fn new_id(context: &mut Context<'_>) -> Uuid {
     loop {
-        let id = context.random_uuid();
+        let id = random_id(context.random);
         if !context.image.topics.contains_key(&id) {
             return id;
         }
@@ -204,13 +204,8 @@ fn push_topic(
 fn push_partitions(context: &mut Context<'_>, topic_id: Uuid, first: usize, replicas: Vec<Vec<i32>>) {
     for (index, replicas) in (first..).zip(replicas) {
         let partition = i32::try_from(index).expect("bounded above");
-        let state = PartitionState {
-            leader: replicas[0],
-            leader_epoch: 0,
-            partition_epoch: 0,
-            isr: replicas.clone(),
-            replicas,
-        };
+        let isr = replicas.iter().copied().filter(|replica| !context.image.is_fenced(*replica)).collect();
+        let state = PartitionState::new(replicas, isr);
         context.records.push(MetadataRecord::Partition { topic_id, partition, state });
     }
 }
@@ -303,7 +298,7 @@ fn grow(context: &mut Context<'_>, new: &NewPartitions, validate_only: bool, roo
             }
             assignments.clone()
         }
-        None => placement::place(context, additional, replication_factor),
+        None => placement::place(context, additional, replication_factor)?,
     };
     if !validate_only {
         push_partitions(context, id, topic.partitions.len(), replicas);

@@ -53,7 +53,7 @@ pub(crate) struct Compaction {
 
 /// How far a log is compacted; all bounds are exclusive, 0 is nothing. The letters are those of the model `compaction`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Bounds {
+pub struct Bounds {
     /// H: nothing is missing at or above.
     pub holes: i64,
     /// Q: there is no value that a tombstone or abort marker below deletes.

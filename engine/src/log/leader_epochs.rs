@@ -7,11 +7,11 @@ use bytes::{Buf, BufMut};
 
 /// The epochs of a log, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LeaderEpochs(Vec<(i32, i64)>);
+pub struct LeaderEpochs(Vec<(i32, i64)>);
 
 impl LeaderEpochs {
     /// Notes that `epoch` is in force from `start_offset` on; an epoch that is not newer changes nothing.
-    pub(crate) fn assign(&mut self, epoch: i32, start_offset: i64) {
+    pub fn assign(&mut self, epoch: i32, start_offset: i64) {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
         }
@@ -47,6 +47,27 @@ impl LeaderEpochs {
         }
     }
 
+    /// Up to where two logs, which end at `end` and `other_end`, hold the same: one leader has written all of an epoch.
+    pub(crate) fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
+        let in_both = |&(epoch, start): &(i32, i64)| {
+            let (found, its_end) = other.end_of(epoch, other_end);
+            let common_end = self.end_of(epoch, end).1.min(its_end);
+            (found == epoch && other.epoch_of(common_end - 1) == Some(epoch) && common_end > start)
+                .then_some(common_end)
+        };
+        self.0.iter().rev().find_map(in_both).unwrap_or(0)
+    }
+
+    /// Each epoch with the offset where it begins.
+    pub(crate) fn starts(&self) -> &[(i32, i64)] {
+        &self.0
+    }
+
+    /// Those that begin so; `None` unless both grow.
+    pub(crate) fn from_starts(starts: Vec<(i32, i64)>) -> Option<LeaderEpochs> {
+        starts.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1).then_some(LeaderEpochs(starts))
+    }
+
     /// The log begins at `offset` now: what ended before is forgotten, and what was in force there begins there.
     pub(super) fn begin_at(&mut self, offset: i64) {
         let before = self.0.partition_point(|(_, start)| *start <= offset);
@@ -57,7 +78,7 @@ impl LeaderEpochs {
     }
 
     /// The epochs that began before `offset`: those of a log that ends there.
-    pub(crate) fn before(&self, offset: i64) -> LeaderEpochs {
+    pub fn before(&self, offset: i64) -> LeaderEpochs {
         LeaderEpochs(self.0.iter().copied().filter(|(_, start)| *start < offset).collect())
     }
 

@@ -42,6 +42,8 @@ pub(crate) mod transaction_index;
 pub(crate) mod truncation;
 pub(crate) mod undrained;
 
+pub use cleaner::Bounds as CompactionBounds;
+pub use leader_epochs::LeaderEpochs;
 pub use partition_log::Log;
 
 use crate::protocol::Uuid;

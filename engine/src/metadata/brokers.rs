@@ -1,4 +1,4 @@
-//! The brokers of the cluster: each as it registered at its last start.
+//! The brokers of the cluster: each as it registered at its last start, and whether it counts as alive.
 
 use crate::protocol::Uuid;
 
@@ -14,7 +14,7 @@ pub struct Endpoint {
 }
 
 /// A broker.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Broker {
     /// Its id.
     pub id: i32,
@@ -26,4 +26,43 @@ pub struct Broker {
     pub rack: Option<String>,
     /// How many cores its partitions are dealt out to.
     pub shards: u32,
+    /// Above the offset of every image without this registration; 0 of a broker that is alone.
+    pub epoch: i64,
+    /// The ids of its data directories; none of a broker that is alone.
+    pub directories: Vec<Uuid>,
+    /// What changes while it runs.
+    pub standing: Standing,
+}
+
+/// What the controller holds of a broker's life.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// Why it may neither be elected nor join an ISR, if so.
+    pub fence: Option<Fence>,
+    /// It was heard again after its ports had refused connections, as behind a firewall that rejects. Until it restarts only its
+    /// lease tells that it is dead.
+    pub outlived_refusal: bool,
+}
+
+/// Why a broker is fenced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fence {
+    /// It has registered, and has not said yet that it is ready.
+    Starting = 1,
+    /// Its lease has run out.
+    Silent = 2,
+    /// Its ports refuse connections.
+    Refused = 3,
+    /// Another process has its data directory now.
+    Restarted = 4,
+    /// It is about to stop.
+    Stopping = 5,
+}
+
+impl Fence {
+    /// That of a number in a record.
+    pub(super) fn from_code(code: u8) -> Option<Fence> {
+        let all = [Fence::Starting, Fence::Silent, Fence::Refused, Fence::Restarted, Fence::Stopping];
+        all.into_iter().find(|fence| *fence as u8 == code)
+    }
 }

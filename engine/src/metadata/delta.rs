@@ -35,6 +35,7 @@ impl MetadataDelta {
             MetadataRecord::Cluster { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::RegisterBroker(_)
+            | MetadataRecord::BrokerStanding { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }
             | MetadataRecord::ScramCredential { .. }

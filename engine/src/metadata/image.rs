@@ -12,12 +12,12 @@ use thiserror::Error;
 
 use super::acls::Acls;
 use super::brokers::Broker;
-use super::configs::broker_configs::{self, BrokerValues, Settings};
+use super::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
+use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
-use super::records::PartitionState;
 use super::scram::{Credentials, ScramCredential, ScramMechanism};
 use super::{Map, replace};
 use crate::protocol::Uuid;
@@ -118,6 +118,22 @@ impl MetadataImage {
         self.topics.get(&topic_id).is_some_and(|topic| (partition as usize) < topic.partitions.len())
     }
 
+    /// Whether the broker may neither be elected nor join an ISR. So it is with one that is not registered.
+    pub fn is_fenced(&self, broker: i32) -> bool {
+        self.brokers.get(&broker).is_none_or(|broker| broker.standing.fence.is_some())
+    }
+
+    /// The process that is registered as the broker.
+    pub fn incarnation(&self, broker: i32) -> Option<Uuid> {
+        self.brokers.get(&broker).map(|broker| broker.incarnation)
+    }
+
+    /// A topic's `min.insync.replicas`. No single broker's value counts: the controller and all leaders have to agree on it.
+    pub fn min_insync_replicas(&self, topic: &Topic) -> usize {
+        let value = topic.configs.get(MIN_INSYNC_REPLICAS).or_else(|| self.cluster_configs.get(MIN_INSYNC_REPLICAS));
+        value.and_then(|value| value.trim().parse().ok()).unwrap_or(1)
+    }
+
     /// A topic whose metrics have the names that a topic of this name would have.
     pub(crate) fn twin(&self, name: &str) -> Option<&str> {
         let (flat, _) = metric_name(name)?;
@@ -129,7 +145,10 @@ impl MetadataImage {
 
 /// Why a record does not fit the image: the log holds what no controller writes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum ApplyError {
+pub enum ApplyError {
+    /// The record is about a broker that is not registered.
+    #[error("a record about broker {0}, which is not registered")]
+    NoBroker(i32),
     /// The record is about a topic that does not exist.
     #[error("a record about topic id {0}, which does not exist")]
     NoTopic(Uuid),
@@ -204,6 +223,7 @@ impl MetadataImage {
             | MetadataRecord::Partition { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Feature { .. }
+            | MetadataRecord::BrokerStanding { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -238,6 +258,9 @@ impl MetadataImage {
             MetadataRecord::RegisterBroker(broker) => {
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
             }
+            MetadataRecord::BrokerStanding { id, standing } => {
+                Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).standing = *standing;
+            }
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),
             MetadataRecord::ClientQuota { entity, key, value } => {
@@ -262,7 +285,7 @@ impl MetadataImage {
     }
 
     /// Records that make this image from an empty one.
-    pub(crate) fn to_records(&self) -> Vec<MetadataRecord> {
+    pub fn to_records(&self) -> Vec<MetadataRecord> {
         // All of its fields by name: one that is new has to be thought of here.
         let MetadataImage {
             offset: _,

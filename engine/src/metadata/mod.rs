@@ -9,6 +9,7 @@ pub mod configs;
 mod delta;
 pub mod features;
 pub mod image;
+pub mod partitions;
 pub mod quotas;
 pub mod records;
 pub(crate) mod scram;
@@ -16,6 +17,7 @@ pub(crate) mod scram;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::protocol::Uuid;
 pub use configs::broker_configs::{BrokerValues, Settings};
 pub use delta::MetadataDelta;
 pub use image::MetadataImage;
@@ -27,6 +29,16 @@ const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state",
 /// Whether coordinators keep their states in the topic. Others whose names begin like theirs are their users' own.
 pub fn is_internal(topic: &str) -> bool {
     INTERNAL_TOPICS.contains(&topic)
+}
+
+/// A random id that is not zero and whose text does not begin with '-' (as `Uuid.randomUuid` of Kafka).
+pub fn random_id(random: &mut dyn FnMut() -> u64) -> Uuid {
+    loop {
+        let id = Uuid((u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
+        if !id.is_zero() && !id.to_string().starts_with('-') {
+            return id;
+        }
+    }
 }
 
 /// An image, and what is not the same as in the one before it.

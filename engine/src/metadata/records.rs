@@ -2,15 +2,16 @@
 //!
 //! A record on disk is its kind (u16), its version (u8), its length (u32) and that many bytes; numbers are
 //! big-endian. A kind or version that this build does not know is an error that says so: a record is never
-//! skipped, for whoever wrote it has told a client that it holds. New fields need a new version, and `decode` must
-//! then still read version 0: so far it knows that one alone.
+//! skipped, for whoever wrote it has told a client that it holds. New fields stand at the end, in a new version. A record is
+//! written in the oldest version that says all of it: so a broker that is alone writes what the builds before clusters read.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use super::brokers::{Broker, Endpoint};
+use super::brokers::{Broker, Endpoint, Fence, Standing};
 use super::configs::resource_configs::ResourceKind;
+use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
 use super::scram::{ScramCredential, ScramMechanism};
 use crate::protocol::Uuid;
@@ -101,6 +102,13 @@ pub enum MetadataRecord {
     },
     /// A broker has started, perhaps for the first time.
     RegisterBroker(Broker),
+    /// A broker was fenced or unfenced. What that means for its partitions, their own records say.
+    BrokerStanding {
+        /// The broker.
+        id: i32,
+        /// What holds of it from now on.
+        standing: Standing,
+    },
     /// A config of a group or of a subscription to metrics was set or removed.
     ResourceConfig {
         /// What has it.
@@ -114,24 +122,9 @@ pub enum MetadataRecord {
     },
 }
 
-/// Who holds a partition.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PartitionState {
-    /// The leading broker.
-    pub leader: i32,
-    /// Grows with each new leader; never goes back for one topic id.
-    pub leader_epoch: i32,
-    /// Grows with each change of this record.
-    pub partition_epoch: i32,
-    /// The brokers that hold it, the preferred leader first.
-    pub replicas: Vec<i32>,
-    /// Those of them that are in sync.
-    pub isr: Vec<i32>,
-}
-
 /// Why bytes are not a record.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub(crate) enum RecordError {
+pub enum RecordError {
     /// Written by a newer build.
     #[error("a metadata record of kind {kind}, version {version}, which this version of Corelog does not know")]
     Unknown {
@@ -189,9 +182,15 @@ kinds! {
     ScramCredential = 18,
     Feature = 19,
     ResourceConfig = 20,
+    BrokerStanding = 21,
 }
 
-const VERSION: u8 = 0;
+impl Kind {
+    fn newest_version(self) -> u8 {
+        matches!(self, Kind::Partition | Kind::RegisterBroker).into()
+    }
+}
+
 const HEADER_BYTES: usize = 7;
 
 impl MetadataRecord {
@@ -199,11 +198,30 @@ impl MetadataRecord {
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
         out.put_u16(self.kind() as u16);
-        out.put_u8(VERSION);
+        out.put_u8(self.version());
         out.put_u32(0);
         self.encode_body(out);
+        if self.version() >= 1 {
+            self.encode_version_1(out);
+        }
         let body = u32::try_from(out.len() - start - HEADER_BYTES).expect("a record far below 4 GiB");
         out[start + 3..start + HEADER_BYTES].copy_from_slice(&body.to_be_bytes());
+    }
+
+    fn version(&self) -> u8 {
+        let needs_1 = match self {
+            MetadataRecord::Partition { state, .. } => {
+                let PartitionState { elr, adding, removing, unclean_epoch, last_known_leader, .. } = state;
+                [elr, adding, removing].iter().any(|ids| !ids.is_empty())
+                    || *unclean_epoch >= 0
+                    || *last_known_leader >= 0
+            }
+            MetadataRecord::RegisterBroker(Broker { epoch, directories, standing, .. }) => {
+                *epoch != 0 || !directories.is_empty() || *standing != Standing::default()
+            }
+            _ => false,
+        };
+        needs_1.into()
     }
 
     fn kind(&self) -> Kind {
@@ -216,6 +234,7 @@ impl MetadataRecord {
             MetadataRecord::BrokerConfig { .. } => Kind::BrokerConfig,
             MetadataRecord::ProducerIds { .. } => Kind::ProducerIds,
             MetadataRecord::RegisterBroker(_) => Kind::RegisterBroker,
+            MetadataRecord::BrokerStanding { .. } => Kind::BrokerStanding,
             MetadataRecord::Acl { .. } => Kind::Acl,
             MetadataRecord::ClientQuota { .. } => Kind::ClientQuota,
             MetadataRecord::ScramCredential { .. } => Kind::ScramCredential,
@@ -252,7 +271,7 @@ impl MetadataRecord {
                 put_value(out, value.as_deref());
             }
             MetadataRecord::ProducerIds { next } => out.put_i64(*next),
-            MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards }) => {
+            MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards, .. }) => {
                 out.put_i32(*id);
                 out.put_slice(&incarnation.0);
                 out.put_u32(*shards);
@@ -263,6 +282,10 @@ impl MetadataRecord {
                     put_text(out, host);
                     out.put_u16(*port);
                 }
+            }
+            MetadataRecord::BrokerStanding { id, standing } => {
+                out.put_i32(*id);
+                put_standing(out, *standing);
             }
             MetadataRecord::Acl { binding, removed } => {
                 out.put_u8((*removed).into());
@@ -302,6 +325,40 @@ impl MetadataRecord {
         }
     }
 
+    fn encode_version_1(&self, out: &mut BytesMut) {
+        match self {
+            MetadataRecord::Partition { state, .. } => {
+                [&state.elr, &state.adding, &state.removing].into_iter().for_each(|ids| put_ids(out, ids));
+                out.put_i32(state.unclean_epoch);
+                out.put_i32(state.last_known_leader);
+            }
+            MetadataRecord::RegisterBroker(broker) => {
+                out.put_i64(broker.epoch);
+                out.put_u32(u32::try_from(broker.directories.len()).expect("few disks"));
+                broker.directories.iter().for_each(|id| out.put_slice(&id.0));
+                put_standing(out, broker.standing);
+            }
+            _ => unreachable!("it has no such version"),
+        }
+    }
+
+    /// Reads what [`MetadataRecord::encode_version_1`] has written.
+    fn with_version_1(mut self, body: &mut Bytes) -> Option<MetadataRecord> {
+        match &mut self {
+            MetadataRecord::Partition { state, .. } => {
+                (state.elr, state.adding, state.removing) = (get_ids(body)?, get_ids(body)?, get_ids(body)?);
+                (state.unclean_epoch, state.last_known_leader) = (body.try_get_i32().ok()?, body.try_get_i32().ok()?);
+            }
+            MetadataRecord::RegisterBroker(broker) => {
+                broker.epoch = body.try_get_i64().ok()?;
+                broker.directories = (0..body.try_get_u32().ok()?).map(|_| get_uuid(body)).collect::<Option<_>>()?;
+                broker.standing = get_standing(body)?;
+            }
+            _ => unreachable!("it has no such version"),
+        }
+        Some(self)
+    }
+
     /// Reads the record at the front of `bytes`, which it takes off.
     ///
     /// # Errors
@@ -310,24 +367,22 @@ impl MetadataRecord {
         let kind = bytes.try_get_u16().map_err(|_| RecordError::Truncated)?;
         let version = bytes.try_get_u8().map_err(|_| RecordError::Truncated)?;
         let length = bytes.try_get_u32().map_err(|_| RecordError::Truncated)? as usize;
-        let unknown = RecordError::Unknown { kind, version };
-        if version != VERSION {
-            return Err(unknown);
-        }
+        let known = Kind::from_number(kind).filter(|known| version <= known.newest_version());
+        let known = known.ok_or(RecordError::Unknown { kind, version })?;
         if length > bytes.len() {
             return Err(RecordError::Truncated);
         }
         let mut body = bytes.split_to(length);
-        let known = Kind::from_number(kind).ok_or(unknown)?;
-        let record = decode_body(known, &mut body).filter(|_| body.is_empty());
-        record.ok_or(RecordError::Malformed { kind })
+        let record = decode_body(known, &mut body);
+        let record = if version >= 1 { record.and_then(|record| record.with_version_1(&mut body)) } else { record };
+        record.filter(|_| body.is_empty()).ok_or(RecordError::Malformed { kind })
     }
 
     /// Reads all records of `bytes`.
     ///
     /// # Errors
     /// If one of them is none.
-    pub(crate) fn decode_all(mut bytes: Bytes) -> Result<Vec<MetadataRecord>, RecordError> {
+    pub fn decode_all(mut bytes: Bytes) -> Result<Vec<MetadataRecord>, RecordError> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
             records.push(MetadataRecord::decode(&mut bytes)?);
@@ -352,6 +407,7 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::Feature => decode_feature,
         Kind::ResourceConfig => decode_resource_config,
         Kind::RegisterBroker => decode_register_broker,
+        Kind::BrokerStanding => decode_broker_standing,
     };
     decode(body)
 }
@@ -374,6 +430,7 @@ fn decode_partition(body: &mut Bytes) -> Option<MetadataRecord> {
             partition_epoch: body.try_get_i32().ok()?,
             replicas: get_ids(body)?,
             isr: get_ids(body)?,
+            ..PartitionState::NOBODYS
         },
     })
 }
@@ -452,7 +509,24 @@ fn decode_register_broker(body: &mut Bytes) -> Option<MetadataRecord> {
     };
     let count = body.try_get_u32().ok()?;
     let endpoints = (0..count).map(|_| endpoint(body)).collect::<Option<_>>()?;
-    Some(MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards }))
+    Some(MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards, ..Broker::default() }))
+}
+
+fn decode_broker_standing(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::BrokerStanding { id: body.try_get_i32().ok()?, standing: get_standing(body)? })
+}
+
+fn put_standing(out: &mut BytesMut, standing: Standing) {
+    out.put_u8(standing.fence.map_or(0, |fence| fence as u8));
+    out.put_u8(standing.outlived_refusal.into());
+}
+
+fn get_standing(body: &mut Bytes) -> Option<Standing> {
+    let fence = match body.try_get_u8().ok()? {
+        0 => None,
+        code => Some(Fence::from_code(code)?),
+    };
+    Some(Standing { fence, outlived_refusal: body.try_get_u8().ok()? != 0 })
 }
 
 fn put_text(out: &mut BytesMut, text: &str) {
@@ -547,7 +621,7 @@ fn get_uuid(body: &mut Bytes) -> Option<Uuid> {
 }
 
 /// The bytes of records, one after the other.
-pub(crate) fn encode_all(records: &[MetadataRecord]) -> Bytes {
+pub fn encode_all(records: &[MetadataRecord]) -> Bytes {
     let mut out = BytesMut::new();
     records.iter().for_each(|record| record.encode(&mut out));
     out.freeze()
@@ -561,8 +635,11 @@ mod tests {
 
     fn one_of_each() -> Vec<MetadataRecord> {
         let id = Uuid([7; 16]);
-        let state =
-            PartitionState { leader: 3, leader_epoch: 4, partition_epoch: 5, replicas: vec![3, 1], isr: vec![3] };
+        let state = PartitionState { leader_epoch: 4, partition_epoch: 5, ..PartitionState::new(vec![3, 1], vec![3]) };
+        let (elr, adding, removing) = (vec![1], vec![6], vec![7]);
+        let of_cluster =
+            PartitionState { elr, adding, removing, unclean_epoch: 2, last_known_leader: 1, ..state.clone() };
+        let standing = Standing { fence: Some(Fence::Refused), outlived_refusal: true };
         let broker_config =
             |broker| MetadataRecord::BrokerConfig { broker, name: "message.max.bytes".to_owned(), value: None };
         vec![
@@ -579,7 +656,11 @@ mod tests {
                 endpoints: vec![Endpoint { listener: "PLAINTEXT".to_owned(), host: "b3".to_owned(), port: 9092 }],
                 rack: Some("r".to_owned()),
                 shards: 4,
+                ..Broker::default()
             }),
+            MetadataRecord::Partition { topic_id: id, partition: 2, state: of_cluster },
+            MetadataRecord::RegisterBroker(Broker { epoch: 8, directories: vec![id], standing, ..Broker::default() }),
+            MetadataRecord::BrokerStanding { id: 3, standing },
             MetadataRecord::RemoveTopic { id },
             MetadataRecord::Acl { binding: acl(), removed: true },
             quota(Some(12.5)),
@@ -627,6 +708,13 @@ mod tests {
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "there is one of each kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
+    }
+
+    #[test]
+    fn what_a_broker_writes_that_is_alone_has_version_0() {
+        let versions = one_of_each().into_iter().filter(|record| record.kind().newest_version() > 0);
+        let versions: Vec<u8> = versions.map(|record| encode_all(&[record])[2]).collect();
+        assert_eq!(versions, [0, 0, 1, 1]);
     }
 
     #[test]

@@ -259,7 +259,7 @@ impl Core {
         let (io, config) = (self.io(), self.config());
         let incarnation = Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64())).to_be_bytes());
         let shards = u32::try_from(config.shards).expect("a machine has fewer cores");
-        let broker = Broker { id: config.node_id, incarnation, endpoints, rack, shards };
+        let broker = Broker { id: config.node_id, incarnation, endpoints, rack, shards, ..Broker::default() };
         match self.controller(ControllerRequest::RegisterBroker(broker)).await? {
             ControllerReply::RegisterBroker(result) => Some(result),
             other => unreachable!("not the answer to this request: {other:?}"),

@@ -403,14 +403,15 @@ pub(super) fn looks_like_partition(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::log::log_record::LogRecord;
-    use crate::metadata::records::{MetadataRecord, PartitionState};
+    use crate::metadata::MetadataRecord;
+    use crate::metadata::partitions::PartitionState;
 
     /// Seed 799 of the simulation: an older topic's first drain was cut off before its directory said whose it is, and the
     /// next topic of that name had no records yet. The broker did not start any more.
     #[test]
     fn records_in_a_directory_that_does_not_say_whose_it_is_are_the_topics_only_if_a_journal_knows_of_some() {
         let id = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };
-        let state = PartitionState { leader: 1, leader_epoch: 0, partition_epoch: 0, replicas: vec![1], isr: vec![1] };
+        let state = PartitionState::new(vec![1], vec![1]);
         let mut image = MetadataImage::default();
         for record in [
             MetadataRecord::Topic { id: id.topic_id, name: "t".to_owned() },

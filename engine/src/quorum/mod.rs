@@ -4,6 +4,8 @@
 //! metadata log. One voter so far: durable here is committed. Knows no cores: whoever asked publishes the image
 //! to all of them before the replies go out.
 
+pub mod founding;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -15,7 +15,7 @@ async fn open(io: Io) -> Quorum {
 /// With its one broker registered, as a start does it.
 async fn start(io: Io) -> Quorum {
     let mut quorum = open(io).await;
-    let broker = Broker { id: 1, incarnation: Uuid::ZERO, endpoints: Vec::new(), rack: None, shards: 1 };
+    let broker = Broker { id: 1, shards: 1, ..Broker::default() };
     quorum.handle(ControllerRequest::RegisterBroker(broker)).await;
     quorum
 }

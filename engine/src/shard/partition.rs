@@ -23,7 +23,7 @@ use crate::log::retention::Retention;
 use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
-use crate::metadata::records::PartitionState;
+use crate::metadata::partitions::PartitionState;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::end_transaction_marker;

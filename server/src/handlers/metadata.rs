@@ -9,7 +9,7 @@ use engine::coordinator::Kind;
 use engine::io::Pace;
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
-use engine::metadata::records::PartitionState;
+use engine::metadata::partitions::PartitionState;
 use engine::node;
 use engine::protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,

@@ -3,7 +3,7 @@
 //! The invariant: parts that go to one shard keep the order in which the client named them.
 
 use engine::metadata::image::{MetadataImage, Topic};
-use engine::metadata::records::PartitionState;
+use engine::metadata::partitions::PartitionState;
 use engine::protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 use engine::protocol::{ErrorCode, Str, Uuid};
 use engine::shard::message::{PartitionId, Reply, Request, owner};

@@ -1,0 +1,179 @@
+//! Brokers that join, fall silent and come back: which records that becomes, for them and for their partitions.
+//!
+//! When it is so, [`super::sessions`] says. Each partition's change is written out: no reader of the log derives it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Context;
+use super::seats::{Change, is_pending};
+use crate::log::PartitionId;
+use crate::metadata::brokers::{Broker, Fence, Standing};
+use crate::metadata::partitions::PartitionState;
+use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::protocol::{ErrorCode, Refusal, Uuid};
+
+/// So many partitions are passed for a cost of one (see [`crate::io::Pace`]).
+const PARTITIONS_PER_COST: usize = 16;
+
+/// A process that wants to be its broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registration {
+    /// What it is. Epoch, directories and standing are the controller's to say.
+    pub broker: Broker,
+    /// Each data directory's id, with the incarnations that it knows to have used it: the last one that was registered, and all since.
+    pub directories: BTreeMap<Uuid, Vec<Uuid>>,
+    /// Partitions of which it may have lost the end.
+    pub unproved: BTreeSet<PartitionId>,
+    /// Whether an operator has said that its disk is gone for good. Else it may only not be mounted.
+    pub is_disk_replaced: bool,
+}
+
+impl Registration {
+    /// Whether it has the disks as that process has left them, and no blank or older ones.
+    pub(super) fn succeeds(&self, registered: &Broker) -> bool {
+        let mut known = registered.directories.iter().filter_map(|id| self.directories.get(id)).peekable();
+        // One that was alone has named none; its start has seen to it that they are its own.
+        registered.directories.is_empty()
+            || (known.peek().is_some() && known.all(|incarnations| incarnations.contains(&registered.incarnation)))
+    }
+}
+
+/// Brokers that are to be fenced, and what is known of who has outlived them (R20, R23).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Fencing {
+    /// Each with the reason.
+    pub brokers: BTreeMap<i32, Fence>,
+    /// For these and for those that are fenced already: who has answered what the controller sent after their removal fell due.
+    pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
+}
+
+/// Registers a process, fenced; gives its broker epoch (R14).
+pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, Refusal> {
+    let (image, id) = (context.image, registration.broker.id);
+    let registered = image.brokers.get(&id);
+    if let Some(same) = registered.filter(|known| known.incarnation == registration.broker.incarnation) {
+        return Ok(same.epoch);
+    }
+    // So a leader has lost its epoch before its next process can lead.
+    let is_settled =
+        image.is_fenced(id) && (!pending(context, image).await.contains(&id) || planted!(RegisterWhilePending));
+    if !is_settled && !planted!(RestartKeepsEpoch) {
+        let why = format!("The process that was broker {id} before has not been taken out of all partitions yet.");
+        return Err(Refusal::new(ErrorCode::DuplicateBrokerRegistration, why));
+    }
+    let is_intact = registered.is_some_and(|known| registration.succeeds(known)) || planted!(BlankDiskStays);
+    let mut last_seats = 0;
+    let unseated = change_partitions(context, image, |partition, state, change| {
+        let is_lost =
+            state.seats().any(|seat| seat == id) && (!is_intact || registration.unproved.contains(&partition));
+        last_seats += usize::from(is_lost && state.seats().count() == 1);
+        is_lost.then(|| change().unseat(id))
+    });
+    let unseated = unseated.await;
+    if last_seats > 0 && !is_intact && !registration.is_disk_replaced {
+        let why = format!(
+            "Broker {id} has a blank or older data directory, and was the last one with all records of {last_seats} \
+             partition(s). Give it its own directory back, or say that this is lost."
+        );
+        return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
+    }
+    let fence = Some(Fence::Starting).filter(|_| !planted!(RestartKeepsEpoch) || is_settled);
+    let broker = Broker {
+        epoch: image.offset + 1,
+        directories: registration.directories.keys().copied().collect(),
+        standing: Standing { fence, outlived_refusal: false },
+        ..registration.broker.clone()
+    };
+    context.records.push(MetadataRecord::RegisterBroker(broker));
+    context.records.extend(unseated);
+    Ok(image.offset + 1)
+}
+
+/// Fences brokers, and takes the fenced out of each ISR of which a member has outlived them. Gives those that are left pending.
+pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTreeSet<i32> {
+    let fences = fencing.brokers.iter().filter(|(id, _)| !context.image.is_fenced(**id));
+    let fences: Vec<_> = fences.map(|(id, why)| (*id, Some(*why))).collect();
+    let image = set_fences(context, &fences);
+    let has_outlived = |member: i32, other: i32| {
+        fencing.witnesses.get(&other).is_some_and(|witnesses| witnesses.contains(&member))
+            || planted!(SettleWithoutEcho)
+    };
+    let mut pending = BTreeSet::new();
+    let changes = change_partitions(context, &image, |_, state, change| {
+        let fenced = || state.isr.iter().copied().filter(|member| image.is_fenced(*member));
+        fenced().next()?;
+        let is_witness = |member: &i32| {
+            state.isr.contains(member)
+                && !image.is_fenced(*member)
+                && fenced().all(|other| has_outlived(*member, other))
+        };
+        let witness = state.replicas.iter().copied().find(is_witness);
+        if witness.is_none() && is_pending(&image, state) {
+            pending.extend(fenced());
+        }
+        Some(witness.into_iter().fold(change(), Change::settle))
+    });
+    let changes = changes.await;
+    context.records.extend(changes);
+    pending
+}
+
+/// Unfences brokers, which lead where nobody does and they have a seat. Gives those that are pending, and stay fenced (R23).
+pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
+    let pending = pending(context, context.image).await;
+    let is_due = |id: &&i32| context.image.brokers.contains_key(id) && context.image.is_fenced(**id);
+    let back: Vec<_> = brokers.difference(&pending).filter(is_due).map(|id| (*id, None)).collect();
+    let image = set_fences(context, &back);
+    let is_back = |member: &i32| back.contains(&(*member, None));
+    let changes = change_partitions(context, &image, |_, state, change| {
+        state.seats().find(is_back)?;
+        let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_back(member));
+        Some(member.into_iter().fold(change(), Change::settle))
+    });
+    let changes = changes.await;
+    context.records.extend(changes);
+    pending
+}
+
+/// Writes the brokers' records; gives the image with them.
+fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> MetadataImage {
+    let mut image = context.image.clone();
+    for &(id, fence) in fences {
+        let before = image.brokers[&id].standing;
+        let outlived_refusal = before.outlived_refusal || (before.fence, fence) == (Some(Fence::Refused), None);
+        let record = MetadataRecord::BrokerStanding { id, standing: Standing { fence, outlived_refusal } };
+        image.apply(&record).expect("the broker is registered");
+        context.records.push(record);
+    }
+    image
+}
+
+/// The fenced brokers that stand in an ISR beside unfenced ones.
+async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> {
+    let mut pending = BTreeSet::new();
+    for topic in image.topics.values() {
+        context.pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        let members = topic.partitions.iter().filter(|state| is_pending(image, state)).flat_map(|state| &state.isr);
+        pending.extend(members.filter(|member| image.is_fenced(**member)));
+    }
+    pending
+}
+
+/// Goes through all partitions; gives the records of what `decide` changes. It is given what begins a change.
+pub(super) async fn change_partitions<'i>(
+    context: &Context<'_>,
+    image: &'i MetadataImage,
+    mut decide: impl FnMut(PartitionId, &'i PartitionState, &dyn Fn() -> Change<'i>) -> Option<Change<'i>>,
+) -> Vec<MetadataRecord> {
+    let mut records = Vec::new();
+    for topic in image.topics.values() {
+        let (topic_id, min, before) = (topic.id, image.min_insync_replicas(topic), records.len());
+        for (partition, state) in (0..).zip(&topic.partitions) {
+            let change = decide(PartitionId { topic_id, partition }, state, &|| Change::of(image, state, min));
+            let state = change.and_then(Change::conclude);
+            records.extend(state.map(|state| MetadataRecord::Partition { topic_id, partition, state }));
+        }
+        context.pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST + records.len() - before).await;
+    }
+    records
+}

@@ -1,0 +1,82 @@
+//! Changes of the ISR that leaders ask for (AlterPartition), and those of the ELR that a new `min.insync.replicas` brings.
+//!
+//! Rules R9 and R15 of the model `replication`; the errors are those of Kafka's `ReplicationControlManager`.
+
+use std::collections::BTreeSet;
+
+use super::Context;
+use super::brokers::change_partitions;
+use super::seats::{Change, is_pending};
+use crate::log::PartitionId;
+use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
+use crate::metadata::partitions::{IsrChange, PartitionState};
+use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::protocol::{ErrorCode, Uuid};
+
+/// One result for each change.
+pub(super) async fn alter(
+    context: &mut Context<'_>,
+    changes: &[(PartitionId, IsrChange)],
+) -> Vec<Result<(), ErrorCode>> {
+    let mut changed = BTreeSet::new();
+    let mut results = Vec::with_capacity(changes.len());
+    for (id, change) in changes {
+        context.pace.spend(1).await;
+        let state = decide(context.image, *id, change);
+        // The first one has made the partition epoch of a second one old.
+        let state = state.and_then(|state| changed.insert(*id).then_some(state).ok_or(ErrorCode::InvalidUpdateVersion));
+        let (topic_id, partition) = (id.topic_id, id.partition);
+        results.push(state.map(|state| context.records.push(MetadataRecord::Partition { topic_id, partition, state })));
+    }
+    results
+}
+
+fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<PartitionState, ErrorCode> {
+    let topic = image.topics.get(&id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
+    let state = usize::try_from(id.partition).ok().and_then(|index| topic.partitions.get(index));
+    let state = state.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let is_asked_for = |replica: &i32| change.isr.iter().any(|(member, _)| member == replica);
+    let isr: Vec<i32> = state.replicas.iter().copied().filter(is_asked_for).collect();
+    let is_eligible = |(member, incarnation): &(i32, Uuid)| {
+        let is_same = image.incarnation(*member) == Some(*incarnation) || planted!(AlterWithoutIncarnation);
+        state.isr.contains(member) || (is_same && !image.is_fenced(*member))
+    };
+    let refusals = [
+        (change.leader_epoch > state.leader_epoch, ErrorCode::NotController),
+        (change.partition_epoch > state.partition_epoch, ErrorCode::NotController),
+        (change.leader_epoch < state.leader_epoch, ErrorCode::FencedLeaderEpoch),
+        (change.leader != state.leader, ErrorCode::InvalidRequest),
+        (change.partition_epoch < state.partition_epoch, ErrorCode::InvalidUpdateVersion),
+        (isr.len() != change.isr.len() || !isr.contains(&state.leader), ErrorCode::InvalidRequest),
+        // R23: the leader may be dead, and this request old.
+        (is_pending(image, state) && !planted!(AlterWhilePending), ErrorCode::OperationNotAttempted),
+        (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
+    ];
+    if let Some((_, error)) = refusals.into_iter().find(|(applies, _)| *applies) {
+        return Err(error);
+    }
+    let state = Change::of(image, state, image.min_insync_replicas(topic)).with_isr(isr).conclude();
+    Ok(state.expect("it has a new partition epoch"))
+}
+
+/// Whether the record may give a topic another `min.insync.replicas`.
+pub(super) fn sets_min(record: &MetadataRecord) -> bool {
+    matches!(
+        record,
+        MetadataRecord::TopicConfig { name, .. } | MetadataRecord::BrokerConfig { name, .. } if name == MIN_INSYNC_REPLICAS
+    )
+}
+
+/// The records that belong into one entry with those that have made `after`: with a lower minimum records are committed that the
+/// ELR lacks.
+pub(super) async fn follow_min(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
+    let min_in = |image: &MetadataImage, id| image.topics.get(&id).map(|topic| image.min_insync_replicas(topic));
+    let mut known = None;
+    let records = change_partitions(context, after, |id, state, change| {
+        known.take_if(|(topic_id, _, _)| *topic_id != id.topic_id);
+        let (_, old, new) =
+            *known.get_or_insert_with(|| (id.topic_id, min_in(context.image, id.topic_id), min_in(after, id.topic_id)));
+        (state.effective_min_isr(old?) != state.effective_min_isr(new?)).then(|| change().with_new_partition_epoch())
+    });
+    records.await
+}

@@ -1,0 +1,126 @@
+//! Who has a seat in a partition, and who leads it: rules R13 to R16, R22 and R23 of the model `replication`.
+//!
+//! Every change of a partition goes through a [`Change`], so that ELR, leader and epochs follow from the ISR in the same record.
+//! The invariant: a seat is only ever given to who had one, or whom the leader has asked for, but by an unclean election.
+
+use crate::metadata::MetadataImage;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
+
+/// Whether a fenced member of the ISR stands beside an unfenced one (R23). Nobody knows yet whether that one lives: if not, both
+/// keep their seats, and whoever returns leads.
+pub(super) fn is_pending(image: &MetadataImage, state: &PartitionState) -> bool {
+    let fenced = state.isr.iter().filter(|member| image.is_fenced(**member)).count();
+    0 < fenced && fenced < state.isr.len()
+}
+
+/// A partition's next state, while it is being decided.
+pub(super) struct Change<'a> {
+    /// Has the brokers as they are after it.
+    image: &'a MetadataImage,
+    min_isr: usize,
+    before: &'a PartitionState,
+    after: PartitionState,
+    /// Those that have all that is committed, and keep it.
+    complete: Vec<i32>,
+    /// Who is to lead if the leader cannot.
+    successor: Option<i32>,
+    is_new_epoch_due: bool,
+}
+
+impl<'a> Change<'a> {
+    /// Nothing is changed yet.
+    pub(super) fn of(image: &'a MetadataImage, before: &'a PartitionState, min_insync_replicas: usize) -> Change<'a> {
+        let (min_isr, complete) = (before.effective_min_isr(min_insync_replicas), before.seats().collect());
+        Change { image, min_isr, before, after: before.clone(), complete, successor: None, is_new_epoch_due: false }
+    }
+
+    /// R13, R23: the fenced leave the ISR, for this member is known to have outlived them.
+    pub(super) fn settle(mut self, witness: i32) -> Change<'a> {
+        assert!(self.after.isr.contains(&witness) && !self.image.is_fenced(witness), "an unfenced member is left");
+        self.after.isr.retain(|member| !self.image.is_fenced(*member));
+        self.successor = Some(witness);
+        self
+    }
+
+    /// R14: the broker may lack what it had. It loses its seat, be it the last one.
+    pub(super) fn unseat(mut self, broker: i32) -> Change<'a> {
+        if !(planted!(BlankLastIsrStays) && self.after.isr == [broker]) {
+            self.after.isr.retain(|member| *member != broker);
+        }
+        self.complete.retain(|member| *member != broker);
+        self
+    }
+
+    /// R9: the ISR that the leader has asked for.
+    pub(super) fn with_isr(mut self, isr: Vec<i32>) -> Change<'a> {
+        self.after.isr = isr;
+        self.with_new_partition_epoch()
+    }
+
+    /// What leaders have asked on the state before is void, also if nothing else changes.
+    pub(super) fn with_new_partition_epoch(mut self) -> Change<'a> {
+        self.is_new_epoch_due = true;
+        self
+    }
+
+    /// R16: another member of the ISR leads.
+    pub(super) fn led_by(mut self, member: i32) -> Change<'a> {
+        assert!(self.after.isr.contains(&member) && !self.image.is_fenced(member), "R16");
+        self.after.leader = member;
+        self
+    }
+
+    /// R22: a replica without a seat leads, and all seats are void.
+    pub(super) fn led_uncleanly_by(mut self, replica: i32) -> Change<'a> {
+        (self.after.isr, self.after.leader) = (vec![replica], replica);
+        self.complete.clear();
+        if !planted!(UncleanUnmarked) {
+            self.after.unclean_epoch = self.before.leader_epoch + 1;
+        }
+        self
+    }
+
+    /// The next state; `None` if it is what it was.
+    pub(super) fn conclude(mut self) -> Option<PartitionState> {
+        self.after.elr = self.elr();
+        let leader = self.after.leader;
+        let may_lead = !self.image.is_fenced(leader) || is_pending(self.image, &self.after);
+        if !(self.after.isr.contains(&leader) && may_lead) {
+            self.elect();
+        }
+        let Change { before, mut after, is_new_epoch_due, .. } = self;
+        if after.leader != before.leader {
+            after.leader_epoch += 1;
+            after.last_known_leader = if after.leader == NO_LEADER { before.leader } else { NO_LEADER };
+        }
+        assert!(after.seats().all(|seat| after.replicas.contains(&seat)), "seats are those of replicas");
+        assert!(after.elr.iter().all(|member| !after.isr.contains(member)), "nobody has two seats");
+        (is_new_epoch_due || after != *before)
+            .then(|| PartitionState { partition_epoch: before.partition_epoch + 1, ..after })
+    }
+
+    /// R15: while the ISR is too small nothing is committed, so that who has left it since lacks nothing.
+    fn elr(&self) -> Vec<i32> {
+        let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
+        match self.after.isr.len() < self.min_isr {
+            true => self.before.replicas.iter().copied().filter(is_out).collect(),
+            false if planted!(StaleElr) => self.before.elr.iter().copied().filter(is_out).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// R16.
+    fn elect(&mut self) {
+        let first_unfenced = |seats: &[i32]| {
+            let mut replicas = self.before.replicas.iter().copied();
+            replicas.find(|replica| seats.contains(replica) && !self.image.is_fenced(*replica))
+        };
+        let of_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
+        let of_elr = first_unfenced(&self.after.elr).filter(|_| of_isr.is_none() && !planted!(ElrNeverElected));
+        self.after.leader = of_isr.or(of_elr).unwrap_or(NO_LEADER);
+        if let Some(member) = of_elr {
+            self.after.isr = vec![member];
+            self.after.elr = self.elr();
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! What nodes send each other: [`frame`]s, whose bodies are [`field`]s one after another.
+//!
+//! Knows no messages: those of replication and of the quorum stand with them.
+
+pub mod field;
+pub mod frame;

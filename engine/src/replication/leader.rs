@@ -1,0 +1,330 @@
+//! A leader within one epoch: what each follower is sent, what is durable on all, and who should be in the ISR.
+//!
+//! The invariant (S9): it waits for everybody whom the controller could elect. So it waits for a follower from the moment that it
+//! asks for it, and until metadata says that no such request can be taken any more (R9).
+
+use std::ops::Range;
+
+use super::contacts::Contacts;
+use super::message::{Answer, Append, Hindrance};
+use super::{Committed, LogView, Metadata, Patience, Process};
+use crate::io::Instant;
+use crate::metadata::partitions::{IsrChange, NO_EPOCH};
+
+/// A follower that only lacks the newest metadata is tried again after this part of [`Patience::retry`].
+const SOON: u32 = 20;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Leader {
+    own: Process,
+    epoch: i32,
+    /// Where its log ended when it began to lead: all that can have been committed before is below.
+    pub epoch_start: i64,
+    partition_epoch: i32,
+    /// With fewer in the ISR nothing is committed.
+    min_isr: usize,
+    /// Whether one without a seat may be elected, of which no follower would have to tell.
+    fears_unclean: bool,
+    followers: Vec<Progress>,
+    request: Option<Request>,
+}
+
+/// What was last asked of the controller in this partition epoch.
+#[derive(Debug)]
+struct Request {
+    change: IsrChange,
+    next_at: Instant,
+}
+
+/// What a leader knows of one process of a follower.
+#[derive(Debug)]
+struct Progress {
+    process: Process,
+    is_fenced: bool,
+    is_in_isr: bool,
+    is_in_elr: bool,
+    /// Whether it was asked into the ISR in this partition epoch.
+    is_asked: bool,
+    /// Up to where it has this log on stable storage; `None` before it has said so.
+    durable_end: Option<i64>,
+    /// Where the next append begins.
+    next: i64,
+    /// Grows whenever `next` is set anew: a mismatch or a refusal from before says nothing.
+    round: u32,
+    /// The high watermark that was last sent in this round.
+    told: Option<i64>,
+    /// Nothing is sent to it before.
+    rests_until: Instant,
+    /// It is not asked into the ISR before.
+    out_until: Instant,
+    /// Whether it has said that it cannot store the partition.
+    is_hindered: bool,
+    /// An end of the leader's log that it has not reached, and since when it could have.
+    owed: Option<(i64, Instant)>,
+}
+
+impl Progress {
+    fn new(process: Process, log_end: i64) -> Progress {
+        Progress {
+            process,
+            is_fenced: true,
+            is_in_isr: false,
+            is_in_elr: false,
+            is_asked: false,
+            durable_end: None,
+            next: log_end,
+            round: 0,
+            told: None,
+            rests_until: Instant::default(),
+            out_until: Instant::default(),
+            is_hindered: false,
+            owed: None,
+        }
+    }
+
+    fn go_on_from(&mut self, next: i64) {
+        (self.next, self.round, self.told) = (next, self.round.wrapping_add(1), None);
+    }
+
+    /// Notes what it owes from now on, if it has paid what it did.
+    fn note_owed(&mut self, now: Instant, log_end: i64) {
+        let durable_end = self.durable_end.unwrap_or(0);
+        self.owed = self.owed.filter(|(end, _)| durable_end < *end);
+        self.owed = self.owed.or((durable_end < log_end).then_some((log_end, now)));
+    }
+
+    fn is_late(&self, now: Instant, patience: Patience) -> bool {
+        self.owed.is_some_and(|(_, since)| now.since(since) > patience.lag)
+    }
+}
+
+impl Leader {
+    /// One that has not been given its metadata yet.
+    pub(super) fn new(own: Process, epoch: i32, epoch_start: i64) -> Leader {
+        let (partition_epoch, min_isr, fears_unclean) = (NO_EPOCH, usize::MAX, true);
+        Leader {
+            own,
+            epoch,
+            epoch_start,
+            partition_epoch,
+            min_isr,
+            fears_unclean,
+            followers: Vec::new(),
+            request: None,
+        }
+    }
+
+    /// R8, R9, R11.
+    pub(super) fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
+        let Metadata { image, state, min_insync_replicas, allows_unclean_election } = metadata;
+        assert_eq!((state.leader, state.leader_epoch), (self.own.broker, self.epoch), "S8: an epoch has one leader");
+        assert!(state.partition_epoch >= self.partition_epoch, "images come in their order");
+        let is_newer = state.partition_epoch > self.partition_epoch;
+        let mut before = std::mem::take(&mut self.followers);
+        for &broker in state.replicas.iter().filter(|broker| **broker != self.own.broker) {
+            let process = Process { broker, incarnation: image.incarnation(broker).unwrap_or_default() };
+            let known = before.iter().position(|known| known.process.broker == broker).map(|at| before.swap_remove(at));
+            let is_asked = !is_newer && known.as_ref().is_some_and(|known| known.is_asked);
+            // Another process may have another disk.
+            let known = known.filter(|known| known.process == process || planted!(AckWithoutIncarnation));
+            let mut follower = Progress {
+                process,
+                is_fenced: image.is_fenced(broker),
+                is_in_isr: state.isr.contains(&broker),
+                is_in_elr: state.elr.contains(&broker),
+                is_asked,
+                ..known.unwrap_or_else(|| Progress::new(process, log.end))
+            };
+            follower.note_owed(now, log.end);
+            self.followers.push(follower);
+        }
+        self.partition_epoch = state.partition_epoch;
+        self.min_isr = state.effective_min_isr(min_insync_replicas);
+        self.fears_unclean = allows_unclean_election && state.replicas.len() > 1;
+        self.request.take_if(|_| is_newer);
+    }
+
+    /// The ISR as the metadata has it, but for the leader.
+    fn in_isr(&self) -> impl Iterator<Item = &Progress> {
+        self.followers.iter().filter(|follower| follower.is_in_isr)
+    }
+
+    /// The maximal ISR, but for the leader.
+    fn waited_for(&self) -> impl Iterator<Item = &Progress> {
+        self.followers.iter().filter(|follower| {
+            let is_left_out = |asked: &Request| asked.change.isr.iter().all(|(id, _)| *id != follower.process.broker);
+            let is_dropped = (planted!(ShrinkBeforeCommit) && self.request.as_ref().is_some_and(is_left_out))
+                || (planted!(HwSkipsPending) && follower.is_fenced);
+            (follower.is_in_isr || (follower.is_asked && !planted!(HwOverCommittedIsr))) && !is_dropped
+        })
+    }
+
+    pub(super) fn awaited(&self) -> impl Iterator<Item = i32> {
+        self.waited_for().map(|follower| follower.process.broker).chain([self.own.broker])
+    }
+
+    pub(super) fn has_enough_replicas(&self) -> bool {
+        let followers = if planted!(MinIsrOverMaximal) { self.waited_for().count() } else { self.in_isr().count() };
+        followers + 1 >= self.min_isr || planted!(HwUnderMinIsr)
+    }
+
+    /// R7: what may be committed. Nothing while the ISR is too small, for then the ELR could be elected, and is not waited for.
+    pub(super) fn durable_on_all(&self, log: LogView<'_>) -> Option<i64> {
+        let ends = self.waited_for().map(|follower| follower.durable_end.unwrap_or(0));
+        self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
+    }
+
+    /// Without a controller it goes on as long as it hears all who could take its place: each would tell it first.
+    pub(super) fn may_serve(&self, now: Instant, contacts: &Contacts) -> bool {
+        let mut rivals = self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_asked).peekable();
+        let is_sole_seat = rivals.peek().is_none();
+        contacts.has_controller(now)
+            || (rivals.all(|rival| contacts.hears(now, rival.process)) && !(is_sole_seat && self.fears_unclean))
+    }
+
+    fn follower(&mut self, broker: i32) -> Option<&mut Progress> {
+        self.followers.iter_mut().find(|follower| follower.process.broker == broker)
+    }
+
+    /// R3: an append is empty only at the log's end.
+    pub(super) fn to_send(
+        &self,
+        now: Instant,
+        broker: i32,
+        high_watermark: i64,
+        log: LogView<'_>,
+    ) -> Option<Range<i64>> {
+        let follower = self.followers.iter().find(|follower| follower.process.broker == broker)?;
+        let has_news = follower.next < log.end || follower.told != Some(high_watermark);
+        (has_news && now >= follower.rests_until).then(|| follower.next..log.end_of_epoch_at(follower.next))
+    }
+
+    pub(super) fn send(&mut self, broker: i32, offsets: Range<i64>, committed: Committed, log: LogView<'_>) -> Append {
+        let leader_epoch = self.epoch;
+        let follower = self.follower(broker).expect("it has something to send to it");
+        assert_eq!(offsets.start, follower.next, "appends follow each other");
+        assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append is of one epoch");
+        assert!(offsets.start < offsets.end || offsets.start == log.end, "R3: an empty append says that the log ends");
+        (follower.next, follower.told) = (offsets.end, Some(committed.high_watermark));
+        Append {
+            leader_epoch,
+            unclean_epoch: committed.unclean_epoch,
+            round: follower.round,
+            epoch_before: log.epoch_at(offsets.start - 1),
+            epoch: log.epoch_at(offsets.start),
+            from: offsets.start,
+            to: offsets.end,
+            high_watermark: committed.high_watermark,
+            log_start: log.start,
+            bounds: log.bounds,
+        }
+    }
+
+    /// An empty append costs nothing, and its answer says where to go on.
+    pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
+        self.follower(broker).into_iter().for_each(|follower| follower.go_on_from(log.end));
+    }
+
+    /// R8: only what the registered process says in this epoch counts.
+    pub(super) fn on_answer(
+        &mut self,
+        now: Instant,
+        from: Process,
+        answer: &Answer,
+        log: LogView<'_>,
+        patience: Patience,
+    ) {
+        let epoch = self.epoch;
+        let is_registered = |known: &&mut Progress| known.process == from || planted!(AckWithoutIncarnation);
+        let Some(follower) = self.follower(from.broker).filter(is_registered) else { return };
+        let this_round = (epoch, follower.round);
+        match answer {
+            Answer::Durable(of, end) if *of == epoch => {
+                assert!(*end <= log.end, "a follower has matched {end}, and the log ends at {}", log.end);
+                follower.is_hindered &= follower.durable_end >= Some(*end) && *end < log.end;
+                follower.durable_end = follower.durable_end.max(Some(*end));
+                follower.note_owed(now, log.end);
+            }
+            Answer::Mismatch(round, end, epochs) if *round == this_round => {
+                follower.go_on_from(log.epochs.common_end(log.end, epochs, *end));
+            }
+            Answer::Refused(round, hindrance) if *round == this_round => {
+                follower.is_hindered = *hindrance == Hindrance::Storage;
+                follower.rests_until = now + if follower.is_hindered { patience.retry } else { patience.retry / SOON };
+                follower.go_on_from(log.end);
+            }
+            _ => {}
+        }
+    }
+
+    /// One request at a time, again and again until a newer partition epoch is applied.
+    pub(super) fn isr_change(
+        &mut self,
+        now: Instant,
+        high_watermark: i64,
+        log: LogView<'_>,
+        patience: Patience,
+    ) -> Option<IsrChange> {
+        self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
+        if self.request.is_none() {
+            let isr = self.wanted_isr(now, high_watermark, patience)?;
+            for follower in &mut self.followers {
+                let is_wanted = isr.contains(&follower.process.broker);
+                follower.is_asked |= is_wanted && !follower.is_in_isr;
+                if follower.is_in_isr && !is_wanted {
+                    follower.out_until = now + patience.retry;
+                }
+            }
+            self.request = Some(Request { change: self.change_to(&isr), next_at: now });
+        }
+        let request = self.request.as_mut().filter(|request| now >= request.next_at)?;
+        request.next_at = now + patience.retry;
+        Some(request.change.clone())
+    }
+
+    /// The followers that should be in the ISR, if these are others than it has.
+    fn wanted_isr(&self, now: Instant, high_watermark: i64, patience: Patience) -> Option<Vec<i32>> {
+        // R10. The high watermark that a new leader knows may be behind the true one.
+        let needed =
+            if planted!(ExpandBehindEpochStart) { high_watermark } else { high_watermark.max(self.epoch_start) };
+        let belongs = |it: &&Progress| {
+            let has_caught_up = it.durable_end >= Some(needed) && !it.is_late(now, patience);
+            !it.is_hindered && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
+        };
+        let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
+        // Slowness alone does not take the ISR below its minimum: then nothing at all would be committed.
+        while wanted.len() >= self.min_isr
+            && let Some(late) = wanted.iter().position(|it| it.is_late(now, patience))
+        {
+            wanted.remove(late);
+        }
+        let broker = |it: &Progress| it.process.broker;
+        let wanted: Vec<i32> = wanted.into_iter().map(broker).collect();
+        (!self.in_isr().map(broker).eq(wanted.iter().copied())).then_some(wanted)
+    }
+
+    fn change_to(&self, followers: &[i32]) -> IsrChange {
+        let members = self.followers.iter().map(|it| it.process).filter(|it| followers.contains(&it.broker));
+        IsrChange {
+            leader: self.own.broker,
+            leader_epoch: self.epoch,
+            partition_epoch: self.partition_epoch,
+            isr: [self.own].into_iter().chain(members).map(|it| (it.broker, it.incarnation)).collect(),
+        }
+    }
+
+    /// R9: a copy of a refused request may still be under way, and be taken. Only a newer partition epoch ends that; asking for the
+    /// ISR that there is brings one.
+    pub(super) fn withdraw(&mut self, refused: &IsrChange) {
+        let isr: Vec<i32> = self.in_isr().map(|it| it.process.broker).collect();
+        let withdrawal = self.change_to(&isr);
+        let is_open = |request: &&mut Request| request.change == *refused && *refused != withdrawal;
+        let Some(request) = self.request.as_mut().filter(is_open).filter(|_| !planted!(NoWithdraw)) else { return };
+        *request = Request { change: withdrawal, next_at: Instant::default() };
+        if planted!(DropPendingOnReject) {
+            self.request = None;
+            self.followers.iter_mut().for_each(|follower| follower.is_asked = false);
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Replication: what one replica of a partition decides, by the rules of the model `replication`.
+//!
+//! A [`Replica`] is told what the metadata says, what its peers send, and where its log ends; it says what is to be sent,
+//! appended or cut off, and what is committed. The leader pushes ([`leader`]), a follower takes or refuses ([`follower`]), and
+//! [`contacts`] says whether a leader may go on without a controller. Knows no files, clocks or connections.
+//!
+//! The invariant: below the high watermark a log holds what every seat has on stable storage, and is never cut, unless an unclean
+//! election has voided that first.
+//!
+//! Not decided here yet, for the model does not have them either: a log that begins above 0 (R19), compaction on replicas (the K
+//! rules), and holes (R18, R21). Appends carry what they will need.
+
+pub mod contacts;
+mod follower;
+mod leader;
+pub mod message;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::io::Instant;
+use crate::log::{CompactionBounds, LeaderEpochs};
+use crate::metadata::MetadataImage;
+use crate::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
+use crate::protocol::Uuid;
+use contacts::Contacts;
+use follower::Follower;
+pub use follower::Step;
+use leader::Leader;
+use message::{Answer, Append};
+
+/// A replica's log, as it is now.
+#[derive(Debug, Clone, Copy)]
+pub struct LogView<'a> {
+    /// Its first offset.
+    pub start: i64,
+    /// One past its last offset.
+    pub end: i64,
+    /// All below is on stable storage (R2).
+    pub durable_end: i64,
+    /// Which epoch wrote what.
+    pub epochs: &'a LeaderEpochs,
+    /// How far it is compacted.
+    pub bounds: CompactionBounds,
+}
+
+impl LogView<'_> {
+    /// The epoch that wrote the offset; [`NO_EPOCH`] if the log does not have it.
+    fn epoch_at(&self, offset: i64) -> i32 {
+        self.epochs.epoch_of(offset).filter(|_| offset < self.end).unwrap_or(NO_EPOCH)
+    }
+
+    /// Where the epoch ends that wrote the offset; the offset itself if the log does not have it.
+    fn end_of_epoch_at(&self, offset: i64) -> i64 {
+        self.epochs.end_of(self.epoch_at(offset), self.end).1.max(offset)
+    }
+}
+
+/// What one image says of a partition.
+#[derive(Clone, Copy)]
+pub struct Metadata<'a> {
+    /// The image.
+    pub image: &'a MetadataImage,
+    /// The partition in it.
+    pub state: &'a PartitionState,
+    /// Its topic's `min.insync.replicas` in it.
+    pub min_insync_replicas: usize,
+    /// And its `unclean.leader.election.enable`.
+    pub allows_unclean_election: bool,
+}
+
+/// A process: a broker between a start and its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Process {
+    /// The broker's id.
+    pub broker: i32,
+    /// Another one at each start.
+    pub incarnation: Uuid,
+}
+
+/// How long a leader waits.
+#[derive(Debug, Clone, Copy)]
+pub struct Patience {
+    /// A follower that takes longer for what the leader has is asked out of the ISR.
+    pub lag: Duration,
+    /// Before it tries again what was refused or not answered, and before it asks back whom it has asked out.
+    pub retry: Duration,
+}
+
+impl Default for Patience {
+    fn default() -> Patience {
+        Patience { lag: Duration::from_secs(5), retry: Duration::from_secs(1) }
+    }
+}
+
+/// What a checkpoint keeps of a replica (R12). An older one will do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Committed {
+    /// All below is committed.
+    pub high_watermark: i64,
+    /// The newest unclean epoch that was known then: after a later one the watermark says nothing (R22).
+    pub unclean_epoch: i32,
+}
+
+impl Committed {
+    /// Of a replica that has learnt nothing.
+    pub const NOTHING: Committed = Committed { high_watermark: 0, unclean_epoch: NO_EPOCH };
+}
+
+/// One partition on one broker.
+///
+/// It has no role until it is given metadata with its own registration (R4). From then on each newer leader epoch makes it leader
+/// or follower, be it learnt from metadata or from an append. A leader that is told of a newer one follows nobody until then.
+#[derive(Debug)]
+pub struct Replica {
+    own: Process,
+    /// The newest leader epoch that it knows.
+    epoch: i32,
+    committed: Committed,
+    role: Role,
+    /// Those that it has followed and that may not know that this is over.
+    deposed: Vec<i32>,
+}
+
+#[derive(Debug)]
+enum Role {
+    Unregistered,
+    Follower(Follower),
+    Leader(Box<Leader>),
+}
+
+impl Replica {
+    /// As a start finds it (R12).
+    pub fn new(own: Process, checkpointed: Committed, log: LogView<'_>) -> Replica {
+        assert_eq!(log.durable_end, log.end, "what a start has found is flushed before it is believed");
+        let committed = Committed { high_watermark: checkpointed.high_watermark.min(log.end), ..checkpointed };
+        Replica { own, epoch: log.epoch_at(log.end - 1), committed, role: Role::Unregistered, deposed: Vec::new() }
+    }
+
+    /// Takes all that an image says at once (R11). Images come in their order, and some may be left out.
+    pub fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
+        let Metadata { image, state, .. } = metadata;
+        let is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
+        if !is_registered && !planted!(StaleRegistrationLeads) {
+            // Either it is older than this process, or another one has taken its place.
+            self.role = Role::Unregistered;
+            return;
+        }
+        self.pass_unclean(state.unclean_epoch, log);
+        let is_first = matches!(self.role, Role::Unregistered);
+        assert!(!is_first || state.leader_epoch >= self.epoch, "a log has no epoch from after its registration");
+        if is_first || state.leader_epoch > self.epoch {
+            self.begin_epoch(state.leader_epoch, state.leader);
+            if state.leader == self.own.broker {
+                self.role = Role::Leader(Box::new(Leader::new(self.own, state.leader_epoch, log.end)));
+            }
+        }
+        if let Role::Leader(leader) = &mut self.role {
+            leader.apply(now, metadata, log);
+            self.advance(log);
+        }
+    }
+
+    fn begin_epoch(&mut self, epoch: i32, leader: i32) {
+        if let Some(old) = self.leader().filter(|old| ![leader, self.own.broker].contains(old)) {
+            self.deposed.retain(|known| *known != old);
+            self.deposed.push(old);
+        }
+        (self.epoch, self.role) = (epoch, Role::Follower(Follower::new(leader)));
+    }
+
+    /// R22: what was committed before an unclean election says nothing of the logs after it.
+    fn pass_unclean(&mut self, unclean_epoch: i32, log: LogView<'_>) {
+        if unclean_epoch > self.committed.unclean_epoch {
+            let high_watermark = if planted!(HwKeptAcrossUnclean) { self.committed.high_watermark } else { log.start };
+            self.committed = Committed { high_watermark, unclean_epoch };
+        }
+    }
+
+    /// The newest leader epoch that it knows: a leader appends in it (R1).
+    pub fn epoch(&self) -> i32 {
+        self.epoch
+    }
+
+    /// Who leads in that epoch, if anybody does.
+    pub fn leader(&self) -> Option<i32> {
+        match &self.role {
+            Role::Unregistered => None,
+            Role::Follower(follower) => Some(follower.leader).filter(|leader| *leader != NO_LEADER),
+            Role::Leader(_) => Some(self.own.broker),
+        }
+    }
+
+    /// What it knows to be committed: who waits for all replicas is answered when this has passed its records (R7).
+    pub fn committed(&self) -> Committed {
+        self.committed
+    }
+
+    /// One past the last offset that readers may be shown (R17). `None` without a role, and of a leader that may still be behind what
+    /// the one before it has shown: OFFSET_NOT_AVAILABLE.
+    pub fn visible_end(&self, log: LogView<'_>) -> Option<i64> {
+        let high_watermark = self.committed.high_watermark;
+        match &self.role {
+            Role::Unregistered => None,
+            Role::Follower(_) => Some(high_watermark.min(log.durable_end)),
+            Role::Leader(leader) => {
+                Some(high_watermark).filter(|end| *end >= leader.epoch_start || planted!(NewLeaderExposes))
+            }
+        }
+    }
+}
+
+/// The leader's side. A replica that does not lead does nothing here.
+impl Replica {
+    /// Whether it leads, and knows that nobody else can have been elected, or cannot be told so by anybody.
+    pub fn takes_produce(&self, now: Instant, contacts: &Contacts) -> bool {
+        self.leading().is_some_and(|leader| leader.may_serve(now, contacts))
+    }
+
+    /// Whether there are enough in the ISR to commit anything; if not, acks=all is refused with NOT_ENOUGH_REPLICAS.
+    pub fn has_enough_replicas(&self) -> bool {
+        self.leading().is_some_and(Leader::has_enough_replicas)
+    }
+
+    /// Those without whom nothing is committed.
+    pub fn awaited(&self) -> impl Iterator<Item = i32> {
+        self.leading().into_iter().flat_map(Leader::awaited)
+    }
+
+    /// Its own durable end has moved.
+    pub fn on_durable(&mut self, log: LogView<'_>) {
+        self.advance(log);
+    }
+
+    /// The offsets that are to go to a follower next, all of one epoch. They are none if it is only to be told where the log ends, and
+    /// what is committed.
+    pub fn to_send(&self, now: Instant, follower: i32, log: LogView<'_>) -> Option<Range<i64>> {
+        self.leading()?.to_send(now, follower, self.committed.high_watermark, log)
+    }
+
+    /// The append of what [`Replica::to_send`] has just said, or of as many of its batches as end at `offsets.end`.
+    ///
+    /// # Panics
+    /// If it has not said so.
+    pub fn send(&mut self, follower: i32, offsets: Range<i64>, log: LogView<'_>) -> Append {
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader has something to send") };
+        leader.send(follower, offsets, self.committed, log)
+    }
+
+    /// What was under way to a follower, or from it, may be lost.
+    pub fn on_link_broken(&mut self, follower: i32, log: LogView<'_>) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.probe_again(follower, log);
+        }
+    }
+
+    /// Takes what a follower says.
+    pub fn on_answer(&mut self, now: Instant, from: Process, answer: &Answer, log: LogView<'_>, patience: Patience) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        match answer {
+            // The epoch stays: the newer one may be its own again, which it takes up only from metadata.
+            Answer::Fenced(epoch) if *epoch > self.epoch => self.role = Role::Follower(Follower::new(NO_LEADER)),
+            _ => leader.on_answer(now, from, answer, log, patience),
+        }
+        self.advance(log);
+    }
+
+    /// What is to be asked of the controller now. To be called when followers have answered, and some times within
+    /// [`Patience::retry`] while any is behind or a request is open.
+    pub fn isr_change(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> Option<IsrChange> {
+        let Role::Leader(leader) = &mut self.role else { return None };
+        let change = leader.isr_change(now, self.committed.high_watermark, log, patience);
+        self.advance(log);
+        change
+    }
+
+    /// The controller has refused that. If it agrees, only the metadata tells (R9).
+    pub fn on_isr_change_refused(&mut self, refused: &IsrChange) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.withdraw(refused);
+        }
+    }
+
+    fn leading(&self) -> Option<&Leader> {
+        if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
+    }
+
+    fn advance(&mut self, log: LogView<'_>) {
+        if let Some(end) = self.leading().and_then(|leader| leader.durable_on_all(log)) {
+            self.committed.high_watermark = self.committed.high_watermark.max(end);
+        }
+    }
+}
+
+/// The follower's side.
+impl Replica {
+    /// What is to be done with an append from `leader`. After a change of the log it is to be called again with the same one, until
+    /// it is done. Who cannot make the change answers [`Append::refused`].
+    pub fn on_append(&mut self, leader: i32, append: &Append, log: LogView<'_>) -> Step {
+        if matches!(self.role, Role::Unregistered) && !planted!(UnregisteredFollows) {
+            return Step::Answer(append.refused(message::Hindrance::NotReady));
+        }
+        if append.leader_epoch < self.epoch && !planted!(ZombieAppend) {
+            return Step::Answer(Answer::Fenced(self.epoch));
+        }
+        if append.leader_epoch > self.epoch || matches!(self.role, Role::Unregistered) {
+            self.begin_epoch(append.leader_epoch, leader);
+        }
+        if !planted!(UncleanNotInAppend) {
+            self.pass_unclean(append.unclean_epoch, log);
+        }
+        let Role::Follower(follower) = &mut self.role else { unreachable!("S8: an epoch has one leader") };
+        assert_eq!(follower.leader, leader, "S8: an epoch has one leader");
+        follower.on_append(append, &mut self.committed.high_watermark, log)
+    }
+
+    /// What its leader has not been told yet of its durable end. To be called after appends, and when that end has moved.
+    pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, Answer)> {
+        let Role::Follower(follower) = &mut self.role else { return None };
+        Some((follower.leader, Answer::Durable(self.epoch, follower.acknowledge(log)?)))
+    }
+
+    /// What former leaders are to be told before this broker's next keep-alive, by which they would go on without a controller.
+    pub fn fences(&mut self) -> impl Iterator<Item = (i32, Answer)> {
+        let epoch = self.epoch;
+        self.deposed.drain(..).map(move |leader| (leader, Answer::Fenced(epoch)))
+    }
+}

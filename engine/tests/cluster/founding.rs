@@ -1,0 +1,182 @@
+//! Three listed nodes found a cluster, while they crash, get other disks, and hear hellos of any age.
+
+use std::collections::BTreeSet;
+
+use engine::link::frame::Sender;
+use engine::metadata::random_id;
+use engine::quorum::founding::{Founder, Founding, Hello, Identity, Wait};
+
+use crate::chance::Chance;
+use crate::{failing, seeds, through_a_frame};
+
+const ALL: [i32; 3] = [0, 1, 2];
+
+struct Node {
+    /// What its disk holds.
+    identity: Identity,
+    stored: Option<Founding>,
+    process: Founder,
+}
+
+struct Nodes {
+    chance: Chance,
+    nodes: Vec<Node>,
+    /// Every hello that was ever sent, and to whom.
+    sent: Vec<(i32, Hello)>,
+}
+
+impl Nodes {
+    fn new(seed: u64) -> Nodes {
+        let mut chance = Chance::new(seed);
+        let nodes = ALL.iter().map(|id| Nodes::blank(&mut chance, *id, &ALL)).collect();
+        Nodes { chance, nodes, sent: Vec::new() }
+    }
+
+    fn blank(chance: &mut Chance, node_id: i32, list: &[i32]) -> Node {
+        let random = &mut || chance.below(u64::MAX);
+        let identity = Identity { node_id, directory_id: random_id(random), list: list.iter().copied().collect() };
+        Node { process: Founder::new(identity.clone(), None, random), identity, stored: None }
+    }
+
+    fn replace_disk(&mut self, id: i32, list: &[i32]) {
+        self.nodes[id as usize] = Nodes::blank(&mut self.chance, id, list);
+    }
+
+    fn restart(&mut self, id: i32) {
+        let node = &mut self.nodes[id as usize];
+        node.process = Founder::new(node.identity.clone(), node.stored.clone(), &mut || self.chance.below(u64::MAX));
+    }
+
+    fn process(&self, id: i32) -> &Founder {
+        &self.nodes[id as usize].process
+    }
+
+    /// Gives its number among all.
+    fn send(&mut self, from: i32, to: i32) -> usize {
+        self.sent.push((to, through_a_frame(&Sender::default(), &self.process(from).hello(to)).1));
+        self.sent.len() - 1
+    }
+
+    fn deliver(&mut self, number: usize) {
+        let (to, hello) = self.sent[number].clone();
+        let node = &mut self.nodes[to as usize];
+        let Some(founding) = node.process.on_hello(hello, &mut || self.chance.below(u64::MAX)).cloned() else { return };
+        assert_eq!(node.stored.replace(founding.clone()), None, "a directory never holds a second founding");
+        assert_eq!(founding.voters[&to], node.identity.directory_id, "it holds one that names it");
+        for other in
+            self.nodes.iter().filter(|other| founding.voters.values().any(|id| *id == other.identity.directory_id))
+        {
+            assert!(other.identity.list.iter().eq(founding.voters.keys()), "it names no directory of another list");
+        }
+        let held = self.nodes.iter().flat_map(|node| &node.stored).filter(|held| held.voters.len() == ALL.len());
+        assert!(
+            held.map(|held| held.cluster_id).collect::<BTreeSet<_>>().len() <= 1,
+            "two foundings are held at one time"
+        );
+    }
+
+    fn tell(&mut self, from: i32, to: i32) {
+        let number = self.send(from, to);
+        self.deliver(number);
+    }
+
+    fn let_talk(&mut self, among: &[i32]) {
+        for _ in 0..6 {
+            among.iter().for_each(|from| among.iter().for_each(|to| self.tell(*from, *to)));
+        }
+    }
+
+    /// The founder holds a founding, of which nobody has heard.
+    fn let_found(&mut self) {
+        [(1, 0), (2, 0), (0, 1), (0, 2), (1, 0), (2, 0)].into_iter().for_each(|(from, to)| self.tell(from, to));
+        assert_eq!(self.holders(), [0]);
+    }
+
+    fn holders(&self) -> Vec<i32> {
+        self.nodes.iter().filter(|node| node.stored.is_some()).map(|node| node.identity.node_id).collect()
+    }
+}
+
+fn live(seed: u64) {
+    let mut all = Nodes::new(seed);
+    let (disks, lateness) = (all.chance.below(5), 1 + all.chance.below(40));
+    let mut replaced = 0;
+    for _ in 0..all.chance.below(400) {
+        let (one, other) = (all.chance.below(3) as i32, all.chance.below(3) as i32);
+        match all.chance.below(60) {
+            0 => all.restart(one),
+            1 | 2 if replaced < disks => {
+                all.replace_disk(one.min(other), &ALL);
+                replaced += 1;
+            }
+            ..25 => drop(all.send(one, other)),
+            ..40 => all.tell(one, other),
+            _ => {
+                let late = all.chance.below(lateness) as usize;
+                all.sent.len().checked_sub(1 + late).into_iter().for_each(|number| all.deliver(number));
+            }
+        }
+    }
+    all.let_talk(&ALL);
+    let holders = all.holders();
+    assert!(replaced > 0 || holders == ALL, "without a lost disk all are voters");
+    for id in ALL {
+        let is_learner = matches!(all.process(id).waits_for(), Some(Wait::FoundedWithout(_)));
+        assert_eq!(is_learner, !holders.contains(&id), "each holds it, or knows why not");
+        assert_eq!(
+            all.process(id).is_doomed(),
+            holders == [id],
+            "an operator may abandon what has no majority, and only that"
+        );
+    }
+    if let [last] = holders[..] {
+        all.replace_disk(last, &ALL);
+        all.let_talk(&ALL);
+        assert_eq!(all.holders(), ALL, "after that they found anew");
+    }
+}
+
+#[test]
+fn one_cluster_is_founded() {
+    assert_eq!(failing(seeds(5_000), live).collect::<Vec<_>>(), []);
+}
+
+#[test]
+fn an_offer_of_a_disk_that_is_gone_is_void_after_the_next_round() {
+    let mut all = Nodes::new(1);
+    all.let_found();
+    let late = all.send(0, 2);
+    all.replace_disk(0, &ALL);
+    all.let_found();
+    all.deliver(late);
+    assert_eq!(all.holders(), [0]);
+}
+
+#[test]
+fn nodes_say_whom_they_wait_for() {
+    let mut all = Nodes::new(1);
+    all.let_talk(&[0, 1]);
+    assert_eq!((all.holders(), all.process(1).waits_for()), (vec![], Some(Wait::Unheard(vec![2]))));
+    all.replace_disk(2, &[0, 2]);
+    all.let_talk(&ALL);
+    assert_eq!((all.holders(), all.process(0).waits_for()), (vec![], Some(Wait::OtherList(2, [0, 2].into()))));
+}
+
+#[test]
+fn a_list_of_one_founds_at_once() {
+    let mut all = Nodes::new(1);
+    all.replace_disk(2, &[2]);
+    let node = &mut all.nodes[2];
+    let founding = node.process.found(&mut || all.chance.below(u64::MAX)).expect("it needs nobody");
+    assert_eq!(founding.voters, [(2, node.identity.directory_id)].into());
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    let scenarios: [(&str, fn()); 2] = [
+        ("late offer", an_offer_of_a_disk_that_is_gone_is_void_after_the_next_round),
+        ("waiting", nodes_say_whom_they_wait_for),
+    ];
+    crate::assert_found(&engine::planted::Bug::OF_FOUNDING, seeds(2_000), live, &scenarios);
+}

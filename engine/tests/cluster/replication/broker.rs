@@ -1,0 +1,327 @@
+//! A broker that does what its replicas say, and nothing else.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use engine::controller::brokers::Registration;
+use engine::controller::sessions::{Heartbeat, Timing};
+use engine::io::Instant;
+use engine::link::frame::Sender;
+use engine::log::PartitionId;
+use engine::metadata::{MetadataImage, brokers};
+use engine::replication::contacts::Contacts;
+use engine::replication::message::{Answer, Append, Hindrance, Message};
+use engine::replication::{Metadata, Patience, Process, Replica, Step};
+
+use super::disk::Disk;
+use super::judge::Judge;
+use super::net::{CONTROLLER, Content, Letter, Net};
+use super::{TOPIC, ms, partitions};
+use crate::through_a_frame;
+
+/// Records in one append, at most.
+const APPEND_RECORDS: i64 = 8;
+/// Short, so that many ISRs shrink.
+pub(super) const PATIENCE: Patience = Patience { lag: Duration::from_secs(1), retry: Duration::from_millis(200) };
+
+pub(super) struct Broker {
+    pub id: i32,
+    pub disk: Disk,
+    pub running: Option<Running>,
+    /// What an earlier process has applied: a voter has it at its start.
+    last_image: Option<Arc<MetadataImage>>,
+    pub troubles: Troubles,
+    /// Whether an operator has said that a disk which it lacks is lost.
+    pub is_disk_replaced: bool,
+}
+
+/// Until when each lasts.
+#[derive(Default)]
+pub(super) struct Troubles {
+    pub pause: Instant,
+    pub stalled_disk: Instant,
+    pub full_disk: Instant,
+    pub stalled_metadata: Instant,
+}
+
+pub(super) struct Running {
+    pub process: Process,
+    image: Arc<MetadataImage>,
+    /// By partition.
+    replicas: BTreeMap<usize, (PartitionId, Replica)>,
+    pub contacts: Contacts,
+    nonce: u64,
+    next_heartbeat: Instant,
+    /// When each broken link is there again.
+    reconnects: BTreeMap<i32, Instant>,
+    /// What has come during a pause.
+    unread: Vec<Letter>,
+    pub is_stopping: bool,
+}
+
+impl Running {
+    fn is_registered(&self) -> bool {
+        self.image.incarnation(self.process.broker) == Some(self.process.incarnation)
+    }
+
+    fn send(&self, to: i32, message: &Message, net: &mut Net) {
+        let sender =
+            Sender { node_id: self.process.broker, incarnation: self.process.incarnation, ..Sender::default() };
+        let (sender, message) = through_a_frame(&sender, message);
+        net.send(self.process.broker, to, Content::Frame(sender, message));
+    }
+}
+
+impl Broker {
+    pub(super) fn new(id: i32, partitions: usize, net: &mut Net) -> Broker {
+        let disk = Disk::blank(net.random_id(), partitions);
+        Broker { id, disk, running: None, last_image: None, troubles: Troubles::default(), is_disk_replaced: true }
+    }
+
+    pub(super) fn replica(&self, partition: usize) -> Option<&Replica> {
+        Some(&self.running.as_ref()?.replicas.get(&partition)?.1)
+    }
+
+    pub(super) fn visible_end(&self, partition: usize) -> Option<i64> {
+        self.replica(partition)?.visible_end(self.disk.logs[partition].view())
+    }
+
+    pub(super) fn takes_produce(&self, partition: usize, now: Instant) -> bool {
+        let contacts = self.running.as_ref().map(|running| &running.contacts);
+        self.replica(partition).zip(contacts).is_some_and(|(replica, contacts)| replica.takes_produce(now, contacts))
+    }
+
+    /// Whether it has the disk of the process that is registered.
+    pub(super) fn has_own_disk(&self, image: &MetadataImage) -> bool {
+        image.incarnation(self.id).is_some_and(|registered| self.disk.incarnations.contains(&registered))
+    }
+
+    pub(super) fn start(&mut self, net: &mut Net, judge: &mut Judge) {
+        let process = Process { broker: self.id, incarnation: net.random_id() };
+        self.disk.incarnations.push(process.incarnation);
+        self.troubles.pause = Instant::default();
+        let running = Running {
+            process,
+            image: Arc::default(),
+            replicas: BTreeMap::new(),
+            contacts: Contacts::new(Timing::default().lease),
+            nonce: 0,
+            next_heartbeat: net.now,
+            reconnects: BTreeMap::new(),
+            unread: Vec::new(),
+            is_stopping: false,
+        };
+        assert!(self.running.replace(running).is_none(), "a directory has one process");
+        self.last_image.clone().into_iter().for_each(|image| self.apply(image, net.now, judge));
+    }
+
+    pub(super) fn crash(&mut self, net: &mut Net) {
+        let Some(running) = self.running.take() else { return };
+        self.last_image = Some(running.image);
+        for log in &mut self.disk.logs {
+            log.durable += net.chance.below((log.records.len() - log.durable) as u64 + 1) as usize;
+            log.cut(log.durable);
+        }
+    }
+
+    /// Whatever its lease says: no record's safety may depend on that.
+    pub(super) fn produce(&mut self, partition: usize, net: &mut Net, judge: &mut Judge) -> bool {
+        let replica =
+            self.replica(partition).filter(|it| it.leader() == Some(self.id) && net.now >= self.troubles.pause);
+        let Some(epoch) = replica.map(Replica::epoch) else { return false };
+        let log = &mut self.disk.logs[partition];
+        judge.on_append(partition, epoch, log.end(), log.append(epoch, net.chance.below(u64::MAX)));
+        true
+    }
+
+    pub(super) fn receive(&mut self, letter: Letter, net: &mut Net, judge: &mut Judge) {
+        let Some(running) = &mut self.running else { return net.lose(&letter) };
+        let now = net.now;
+        if now < self.troubles.pause {
+            return running.unread.push(letter);
+        }
+        match letter.content {
+            Content::Frame(sender, message) => {
+                self.on_message(
+                    Process { broker: sender.node_id, incarnation: sender.incarnation },
+                    message,
+                    net,
+                    judge,
+                );
+            }
+            Content::Broken => {
+                running.reconnects.insert(letter.from, now + ms(50));
+                for (partition, (_, replica)) in &mut running.replicas {
+                    replica.on_link_broken(letter.from, self.disk.logs[*partition].view());
+                }
+            }
+            Content::Nonce(nonce, sent) => {
+                sent.into_iter().for_each(|sent| running.contacts.on_heartbeat_answered(sent, Duration::ZERO));
+                if std::mem::replace(&mut running.nonce, nonce) != nonce {
+                    running.next_heartbeat = now;
+                }
+            }
+            Content::Image(image) if image.offset > running.image.offset && now >= self.troubles.stalled_metadata => {
+                self.apply(image, now, judge);
+            }
+            Content::AlterRefused(id, change) => {
+                let replica = running.replicas.get_mut(&(id.partition as usize));
+                replica.into_iter().for_each(|(_, replica)| replica.on_isr_change_refused(&change));
+            }
+            _ => {}
+        }
+    }
+
+    fn apply(&mut self, image: Arc<MetadataImage>, now: Instant, judge: &mut Judge) {
+        let running = self.running.as_mut().expect("it runs");
+        let was_registered = running.is_registered();
+        running.image = image.clone();
+        if running.is_registered() && !was_registered {
+            self.disk.incarnations = vec![running.process.incarnation];
+            running.next_heartbeat = now;
+        }
+        for (id, state) in partitions(&image).filter(|(_, state)| state.replicas.contains(&self.id)) {
+            let (partition, min_insync_replicas) =
+                (id.partition as usize, image.min_insync_replicas(&image.topics[&id.topic_id]));
+            let log = &self.disk.logs[partition];
+            let new = || (id, Replica::new(running.process, log.checkpointed, log.view()));
+            let (_, replica) = running.replicas.entry(partition).or_insert_with(new);
+            replica.apply(
+                now,
+                Metadata { image: &image, state, min_insync_replicas, allows_unclean_election: false },
+                log.view(),
+            );
+            judge.on_event(partition, self.id, replica, log);
+        }
+    }
+
+    fn on_message(&mut self, from: Process, message: Message, net: &mut Net, judge: &mut Judge) {
+        let running = self.running.as_mut().expect("it runs");
+        match message {
+            Message::KeepAlive => running.contacts.on_keep_alive(net.now, from),
+            Message::Answers(answers) => {
+                for (id, answer) in answers {
+                    let (partition, log) = (id.partition as usize, &self.disk.logs[id.partition as usize]);
+                    let Some((_, replica)) = running.replicas.get_mut(&partition) else { continue };
+                    replica.on_answer(net.now, from, &answer, log.view(), PATIENCE);
+                    judge.on_event(partition, self.id, replica, log);
+                }
+            }
+            Message::Appends(appends) => {
+                let is_full = net.now < self.troubles.full_disk;
+                let answer = |(id, (append, batches)): (PartitionId, _)| {
+                    Some((id, self.take(id.partition as usize, from.broker, &append, batches, is_full, judge)?))
+                };
+                let answers: Vec<_> = appends.into_iter().filter_map(answer).collect();
+                if !answers.is_empty() {
+                    self.running.as_ref().expect("it runs").send(from.broker, &Message::Answers(answers), net);
+                }
+            }
+        }
+    }
+
+    fn take(
+        &mut self,
+        partition: usize,
+        leader: i32,
+        append: &Append,
+        mut batches: Bytes,
+        is_full: bool,
+        judge: &mut Judge,
+    ) -> Option<Answer> {
+        let replicas = &mut self.running.as_mut().expect("it runs").replicas;
+        let Some((_, replica)) = replicas.get_mut(&partition) else { return Some(append.refused(Hindrance::NotReady)) };
+        let log = &mut self.disk.logs[partition];
+        loop {
+            match replica.on_append(leader, append, log.view()) {
+                Step::Cut(_) | Step::Take(_) if is_full => return Some(append.refused(Hindrance::Storage)),
+                Step::Cut(at) => {
+                    judge.on_cut(partition, replica, log, at as usize);
+                    log.cut(at as usize);
+                }
+                Step::Take(from) => {
+                    assert_eq!(from, log.end(), "a log grows at its end");
+                    batches.advance((from - append.from) as usize * size_of::<u64>());
+                    for offset in from..append.to {
+                        judge.on_append(partition, append.epoch, offset, log.append(append.epoch, batches.get_u64()));
+                    }
+                }
+                Step::Answer(answer) => return Some(answer),
+                Step::Done => {
+                    judge.on_event(partition, self.id, replica, log);
+                    return None;
+                }
+            }
+        }
+    }
+
+    pub(super) fn tick(&mut self, net: &mut Net, judge: &mut Judge) {
+        let Some(running) = self.running.as_mut().filter(|_| net.now >= self.troubles.pause) else { return };
+        std::mem::take(&mut running.unread).into_iter().for_each(|letter| self.receive(letter, net, judge));
+        if net.now >= self.troubles.stalled_disk && net.chance.below(2) == 0 {
+            self.flush(net, judge);
+        }
+        self.replicate(net);
+        self.beat(net);
+    }
+
+    fn flush(&mut self, net: &mut Net, judge: &mut Judge) {
+        let is_checkpoint = net.chance.below(20) == 0;
+        for (partition, (_, replica)) in &mut self.running.as_mut().expect("it runs").replicas {
+            let log = &mut self.disk.logs[*partition];
+            if std::mem::replace(&mut log.durable, log.records.len()) < log.records.len() {
+                replica.on_durable(log.view());
+                judge.on_event(*partition, self.id, replica, log);
+            }
+            log.checkpointed = if is_checkpoint { replica.committed() } else { log.checkpointed };
+        }
+    }
+
+    /// Sends all that replicas have to say.
+    fn replicate(&mut self, net: &mut Net) {
+        let (running, now) = (self.running.as_mut().expect("it runs"), net.now);
+        let (mut appends, mut answers) = (BTreeMap::<i32, Vec<_>>::new(), BTreeMap::<i32, Vec<_>>::new());
+        for (partition, (id, replica)) in &mut running.replicas {
+            let log = &self.disk.logs[*partition];
+            let fences: Vec<_> = replica.fences().collect();
+            for (to, answer) in fences.into_iter().chain(replica.acknowledge(log.view())) {
+                answers.entry(to).or_default().push((*id, answer));
+            }
+            if let Some(change) = replica.isr_change(now, log.view(), PATIENCE) {
+                net.send(self.id, CONTROLLER, Content::Alter(*id, change));
+            }
+            for to in running.image.brokers.keys().filter(|to| running.reconnects.get(to).is_none_or(|at| now >= *at)) {
+                let Some(offsets) = replica.to_send(now, *to, log.view()) else { continue };
+                let offsets = offsets.start..offsets.end.min(offsets.start + APPEND_RECORDS);
+                let records = &log.records[offsets.start as usize..offsets.end as usize];
+                let batches = records.iter().flat_map(|(value, _)| value.to_be_bytes()).collect();
+                appends.entry(*to).or_default().push((*id, (replica.send(*to, offsets, log.view()), batches)));
+            }
+        }
+        answers.into_iter().for_each(|(to, answers)| running.send(to, &Message::Answers(answers), net));
+        appends.into_iter().for_each(|(to, appends)| running.send(to, &Message::Appends(appends), net));
+    }
+
+    fn beat(&mut self, net: &mut Net) {
+        let Some(running) = self.running.as_mut().filter(|running| net.now >= running.next_heartbeat) else { return };
+        let (incarnation, is_ready) = (running.process.incarnation, running.is_registered());
+        running.next_heartbeat = net.now + if is_ready { Timing::default().heartbeat } else { ms(50) };
+        let heartbeat =
+            Heartbeat { broker: self.id, incarnation, echo: running.nonce, is_ready, is_stopping: running.is_stopping };
+        net.send(self.id, CONTROLLER, Content::Heartbeat(heartbeat, net.now));
+        if is_ready {
+            let others =
+                running.image.brokers.keys().filter(|id| **id != self.id && running.image.topic(TOPIC).is_some());
+            return others.for_each(|to| running.send(*to, &Message::KeepAlive, net));
+        }
+        let registration = Registration {
+            broker: brokers::Broker { id: self.id, incarnation, shards: 1, ..Default::default() },
+            directories: [(self.disk.directory_id, self.disk.incarnations.clone())].into(),
+            unproved: BTreeSet::new(),
+            is_disk_replaced: self.is_disk_replaced,
+        };
+        net.send(self.id, CONTROLLER, Content::Register(Box::new(registration), running.nonce));
+    }
+}

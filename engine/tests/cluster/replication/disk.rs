@@ -1,0 +1,62 @@
+//! What a broker has when it starts.
+
+use engine::log::{CompactionBounds, LeaderEpochs};
+use engine::protocol::Uuid;
+use engine::replication::{Committed, LogView};
+
+#[derive(Clone)]
+pub(super) struct Disk {
+    pub directory_id: Uuid,
+    /// The last one that is known to be registered, and all since.
+    pub incarnations: Vec<Uuid>,
+    /// By partition.
+    pub logs: Vec<Log>,
+}
+
+impl Disk {
+    pub(super) fn blank(directory_id: Uuid, partitions: usize) -> Disk {
+        let log =
+            Log { records: Vec::new(), durable: 0, epochs: LeaderEpochs::default(), checkpointed: Committed::NOTHING };
+        Disk { directory_id, incarnations: Vec::new(), logs: vec![log; partitions] }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Log {
+    /// Each with a digest of it and of all before it.
+    pub records: Vec<(u64, u64)>,
+    pub durable: usize,
+    epochs: LeaderEpochs,
+    pub checkpointed: Committed,
+}
+
+impl Log {
+    pub(super) fn view(&self) -> LogView<'_> {
+        let (end, durable_end) = (self.end(), self.durable as i64);
+        LogView { start: 0, end, durable_end, epochs: &self.epochs, bounds: CompactionBounds::default() }
+    }
+
+    pub(super) fn end(&self) -> i64 {
+        self.records.len() as i64
+    }
+
+    /// Of the first so many records; `None` if it has fewer.
+    pub(super) fn digest(&self, count: usize) -> Option<u64> {
+        count.checked_sub(1).map_or(Some(0), |last| Some(self.records.get(last)?.1))
+    }
+
+    /// Gives the digest with it.
+    pub(super) fn append(&mut self, epoch: i32, value: u64) -> u64 {
+        let before = self.records.last().map_or(0, |(_, digest)| *digest);
+        let digest = (before.rotate_left(23) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.epochs.assign(epoch, self.end());
+        self.records.push((value, digest));
+        digest
+    }
+
+    pub(super) fn cut(&mut self, count: usize) {
+        self.records.truncate(count);
+        self.durable = self.durable.min(count);
+        self.epochs = self.epochs.before(count as i64);
+    }
+}

@@ -1,0 +1,162 @@
+//! A controller and its brokers, with the engine's own decisions and frames between them.
+//!
+//! The quorum is one list of images here, and a log a list of numbers. `nemesis.rs` draws faults, `scenarios.rs` has those that chance
+//! hardly reaches, and `judge.rs` looks at a partition whenever something has happened to it.
+
+mod broker;
+mod disk;
+mod judge;
+mod nemesis;
+mod net;
+mod quorum;
+mod scenarios;
+
+use std::time::Duration;
+
+use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine::io::Instant;
+use engine::log::PartitionId;
+use engine::metadata::MetadataImage;
+use engine::metadata::partitions::PartitionState;
+
+use broker::Broker;
+use judge::Judge;
+use net::{CONTROLLER, Net};
+use quorum::Quorum;
+
+const TOPIC: &str = "t";
+const TICK: Duration = Duration::from_millis(5);
+
+fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// The one topic's partitions in an image.
+fn partitions(image: &MetadataImage) -> impl Iterator<Item = (PartitionId, &PartitionState)> {
+    let topic = image.topic(TOPIC).into_iter();
+    topic.flat_map(|topic| (0..).map(|partition| PartitionId { topic_id: topic.id, partition }).zip(&topic.partitions))
+}
+
+struct Cluster {
+    net: Net,
+    quorum: Quorum,
+    /// Their ids count from 1.
+    brokers: Vec<Broker>,
+    judge: Judge,
+}
+
+impl Cluster {
+    /// So many brokers, and a topic with a partition on each of these lists.
+    fn new(seed: u64, brokers: i32, replicas: &[Vec<i32>], min_insync_replicas: u64) -> Cluster {
+        let mut net = Net::new(seed);
+        let brokers = (1..=brokers).map(|id| Broker::new(id, replicas.len(), &mut net)).collect();
+        let mut cluster = Cluster { quorum: Quorum::new(&mut net), net, brokers, judge: Judge::default() };
+        cluster.ids().for_each(|id| cluster.start(id));
+        cluster.wait_for("brokers", ms(1_000), |it| it.ids().all(|id| !it.quorum.image().is_fenced(id)));
+        let topic = NewTopic {
+            name: TOPIC.to_owned(),
+            partitions: -1,
+            replication_factor: -1,
+            assignments: (0..).zip(replicas.iter().cloned()).collect(),
+            configs: vec![("min.insync.replicas".to_owned(), Some(min_insync_replicas.to_string()))],
+        };
+        cluster.ask(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
+        assert_eq!(partitions(cluster.quorum.image()).count(), replicas.len());
+        cluster.wait_for("the topic", ms(1_000), Cluster::is_whole);
+        cluster
+    }
+
+    fn ids(&self) -> impl Iterator<Item = i32> + use<> {
+        1..=self.brokers.len() as i32
+    }
+
+    fn now(&self) -> Instant {
+        self.net.now
+    }
+
+    fn broker(&self, id: i32) -> &Broker {
+        &self.brokers[id as usize - 1]
+    }
+
+    fn broker_mut(&mut self, id: i32) -> &mut Broker {
+        &mut self.brokers[id as usize - 1]
+    }
+
+    fn state(&self, partition: usize) -> &PartitionState {
+        partitions(self.quorum.image()).nth(partition).expect("there is such a partition").1
+    }
+
+    fn start(&mut self, id: i32) {
+        self.brokers[id as usize - 1].start(&mut self.net, &mut self.judge);
+    }
+
+    /// Its disk keeps what was durable, and any more.
+    fn crash(&mut self, id: i32) {
+        self.brokers[id as usize - 1].crash(&mut self.net);
+    }
+
+    /// The controller finds that its ports refuse connections.
+    fn refuse(&mut self, id: i32) {
+        self.quorum.on_refused(id);
+    }
+
+    /// Gives the broker a record, which it takes if it thinks that it leads.
+    fn produce(&mut self, id: i32, partition: usize) -> bool {
+        self.brokers[id as usize - 1].produce(partition, &mut self.net, &mut self.judge)
+    }
+
+    /// As an operator does.
+    fn ask(&mut self, request: ControllerRequest) -> ControllerReply {
+        let reply = self.quorum.decide(&request, &mut self.net);
+        self.judge.look(self.quorum.image(), &self.brokers);
+        reply
+    }
+
+    fn tick(&mut self) {
+        self.net.now = self.net.now + TICK;
+        while let Some(letter) = self.net.next_due() {
+            match letter.to {
+                CONTROLLER => self.quorum.receive(letter, &mut self.net),
+                id => self.brokers[id as usize - 1].receive(letter, &mut self.net, &mut self.judge),
+            }
+            self.judge.look(self.quorum.image(), &self.brokers);
+        }
+        self.quorum.tick(&mut self.net);
+        for broker in &mut self.brokers {
+            broker.tick(&mut self.net, &mut self.judge);
+        }
+        self.judge.look(self.quorum.image(), &self.brokers);
+    }
+
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now() + duration;
+        while self.now() < end {
+            self.tick();
+        }
+    }
+
+    /// Gives how long it took.
+    fn wait_for(&mut self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
+        let began = self.now();
+        while !has_come(self) {
+            let states = || partitions(self.quorum.image()).collect::<Vec<_>>();
+            assert!(self.now().since(began) < most, "in vain for {what}: {:?}", states());
+            self.tick();
+        }
+        self.now().since(began)
+    }
+
+    /// Whether all replicas are in sync, and show all of their leaders' logs.
+    fn is_whole(&self) -> bool {
+        partitions(self.quorum.image()).enumerate().all(|(partition, (_, state))| {
+            let end = || self.broker(state.leader).disk.logs[partition].end();
+            let shows_all = |id: &i32| self.broker(*id).visible_end(partition) == Some(end());
+            let leads =
+                || self.broker(state.leader).replica(partition).is_some_and(|it| it.epoch() == state.leader_epoch);
+            let is_unfenced = |id: &i32| !self.quorum.image().is_fenced(*id);
+            state.replicas.iter().all(|id| state.isr.contains(id) && is_unfenced(id))
+                && leads()
+                && state.replicas.iter().all(shows_all)
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! The active controller, whose records are committed at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use engine::controller::sessions::{Admission, Sessions, Timing};
+use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision};
+use engine::io::Pace;
+use engine::metadata::records::encode_all;
+use engine::metadata::{MetadataImage, MetadataRecord, Settings};
+use futures_lite::future::block_on;
+
+use super::net::{CONTROLLER, Content, Letter, Net};
+
+pub(super) struct Quorum {
+    controller: Controller,
+    sessions: Sessions,
+    /// The nonce that all have been sent.
+    announced: Option<u64>,
+    /// So many entries were committed.
+    pub entries: u64,
+}
+
+impl Quorum {
+    pub(super) fn new(net: &mut Net) -> Quorum {
+        let controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the defaults"));
+        let sessions = Sessions::new(net.now, Timing::default());
+        let mut quorum = Quorum { controller, sessions, announced: None, entries: 0 };
+        quorum.fail_over(net, false);
+        quorum
+    }
+
+    pub(super) fn image(&self) -> &Arc<MetadataImage> {
+        self.controller.image()
+    }
+
+    /// Another voter takes over: one that has heard the same, or one that has just started, from a snapshot.
+    pub(super) fn fail_over(&mut self, net: &mut Net, has_just_started: bool) {
+        self.sessions.resign();
+        if has_just_started {
+            let image = self.image().clone();
+            self.controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the defaults"));
+            self.controller.apply(&image.to_records(), image.offset).expect("a snapshot fits");
+            assert_eq!(*self.image(), image);
+            self.sessions = Sessions::new(net.now, Timing::default());
+        }
+        self.sessions.activate(net.now, self.controller.image(), net.chance.below(u64::MAX));
+    }
+
+    pub(super) fn on_refused(&mut self, broker: i32) {
+        let image = self.controller.image();
+        self.sessions.on_refused(image, broker, image.incarnation(broker).unwrap_or_default());
+    }
+
+    /// What is applied has been through its bytes.
+    pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> ControllerReply {
+        let random = &mut || net.chance.below(u64::MAX);
+        let Decision { records, reply, .. } = block_on(self.controller.handle(request, random, &Pace::default()));
+        if !records.is_empty() {
+            let read = MetadataRecord::decode_all(encode_all(&records)).expect("they are records");
+            assert_eq!(read, records);
+            self.controller.apply(&read, self.image().offset + read.len() as i64).expect("they fit");
+            self.entries += 1;
+            self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Image(self.image().clone())));
+        }
+        reply
+    }
+
+    pub(super) fn receive(&mut self, Letter { from, content, .. }: Letter, net: &mut Net) {
+        let image = self.image().clone();
+        match content {
+            Content::Heartbeat(heartbeat, sent) => {
+                self.sessions.on_heartbeat(net.now, &image, heartbeat);
+                let is_alive = !image.is_fenced(from) && image.incarnation(from) == Some(heartbeat.incarnation);
+                let nonce = self.sessions.nonce().expect("it is active");
+                net.send(CONTROLLER, from, Content::Nonce(nonce, is_alive.then_some(sent)));
+                net.send(CONTROLLER, from, Content::Image(image));
+            }
+            Content::Register(registration, echo) => {
+                if self.sessions.admit(net.now, &image, &registration, echo) == Admission::Now {
+                    self.decide(&ControllerRequest::JoinCluster(*registration), net);
+                }
+            }
+            Content::Alter(id, change) => {
+                let reply = self.decide(&ControllerRequest::AlterPartitions(vec![(id, change.clone())]), net);
+                if reply != ControllerReply::AlterPartitions(vec![Ok(())]) {
+                    net.send(CONTROLLER, from, Content::AlterRefused(id, change));
+                }
+            }
+            _ => unreachable!("that is for brokers"),
+        }
+    }
+
+    pub(super) fn tick(&mut self, net: &mut Net) {
+        while let Some(request) = self.sessions.look(net.now, self.controller.image()) {
+            let ControllerReply::Pending(Ok(pending)) = self.decide(&request, net) else { unreachable!("{request:?}") };
+            self.sessions.on_pending(pending);
+        }
+        let nonce = self.sessions.nonce().expect("it is active");
+        if self.announced.replace(nonce) != Some(nonce) {
+            self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Nonce(nonce, None)));
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! What chance hardly reaches, and what an operator is promised in time.
+
+use engine::controller::ControllerRequest;
+use engine::controller::brokers::Fencing;
+use engine::controller::elections::ElectionType;
+use engine::metadata::brokers::Fence;
+use engine::metadata::partitions::NO_LEADER;
+use engine::replication::Committed;
+
+use super::broker::PATIENCE;
+use super::net::{CONTROLLER, Content};
+use super::{Cluster, ms};
+
+const FOR_EVER: u64 = 1_000_000;
+
+/// One partition on all brokers, which the first leads, with a record.
+fn cluster(brokers: i32, min_insync_replicas: u64) -> Cluster {
+    let mut cluster = Cluster::new(1, brokers, &[(1..=brokers).collect()], min_insync_replicas);
+    cluster.commit(1);
+    cluster
+}
+
+impl Cluster {
+    fn commit(&mut self, leader: i32) {
+        self.wait_for("a leader", ms(1_000), |it| it.broker(leader).visible_end(0).is_some() && it.produces_at(leader));
+        assert!(self.produce(leader, 0));
+        let end = self.broker(leader).disk.logs[0].end();
+        self.wait_for("a commit", ms(1_000), |it| it.broker(leader).visible_end(0) == Some(end));
+    }
+
+    fn produces_at(&self, id: i32) -> bool {
+        self.broker(id).takes_produce(0, self.now())
+    }
+
+    fn kill(&mut self, id: i32) {
+        self.crash(id);
+        self.refuse(id);
+    }
+
+    fn part(&mut self, one: i32, other: i32) {
+        self.net.cut(one, other, FOR_EVER);
+        self.net.cut(other, one, FOR_EVER);
+    }
+
+    fn wait_for_isr(&mut self, isr: &[i32]) {
+        self.wait_for("an ISR", ms(5_000), |it| it.state(0).isr == isr);
+    }
+
+    fn fence_of(&self, id: i32) -> Option<Fence> {
+        self.quorum.image().brokers[&id].standing.fence
+    }
+
+    fn wait_for_registration(&mut self, id: i32) {
+        let own = self.broker(id).running.as_ref().map(|running| running.process.incarnation);
+        self.wait_for("a registration", ms(5_000), |it| {
+            it.quorum.image().incarnation(id) == own && it.fence_of(id).is_none()
+        });
+    }
+
+    /// The broker is out of the ISR and has caught up, and the request to add it is put aside.
+    fn hold_expansion(&mut self, id: i32) {
+        self.kill(id);
+        self.wait_for("its removal", ms(100), |it| !it.state(0).isr.contains(&id));
+        self.net.holds = |letter| matches!(letter.content, Content::Alter(..));
+        self.start(id);
+        self.wait_for("a request", ms(1_000), |it| !it.net.held.is_empty());
+    }
+}
+
+#[test]
+fn the_death_of_a_leader_is_one_entry_after_one_round_trip() {
+    let mut cluster = cluster(3, 2);
+    let entries = cluster.quorum.entries;
+    cluster.kill(1);
+    cluster.wait_for("a new leader", ms(30), |it| it.produces_at(2));
+    assert_eq!((&cluster.state(0).isr[..], cluster.quorum.entries), (&[2, 3][..], entries + 1));
+    cluster.commit(2);
+    cluster.start(1);
+    cluster.wait_for("its return", ms(200), Cluster::is_whole);
+    cluster.elect(ElectionType::Preferred, 0);
+    cluster.commit(1);
+}
+
+#[test]
+fn a_silent_leader_costs_its_lease_and_has_stopped_by_then() {
+    let mut cluster = cluster(3, 2);
+    [CONTROLLER, 2, 3].into_iter().for_each(|other| cluster.part(1, other));
+    let took = cluster.wait_for("a new leader", ms(2_050), |it| it.produces_at(2));
+    assert!(took >= ms(1_700) && !cluster.produces_at(1), "{took:?}");
+}
+
+#[test]
+fn without_a_controller_brokers_go_on_that_hear_each_other() {
+    let mut cluster = cluster(3, 2);
+    cluster.net.holds = |letter| letter.from == CONTROLLER;
+    cluster.run_for(ms(10_000));
+    cluster.commit(1);
+    cluster.part(1, 3);
+    cluster.wait_for("the leader to stop", ms(2_050), |it| !it.produces_at(1));
+}
+
+#[test]
+fn a_follower_tells_a_leader_that_the_controller_cannot_reach() {
+    let mut cluster = cluster(3, 2);
+    cluster.part(1, CONTROLLER);
+    cluster.wait_for("a new leader", ms(2_050), |it| it.produces_at(2));
+    cluster.wait_for("the old one to stop", ms(20), |it| !it.produces_at(1));
+}
+
+#[test]
+fn a_slow_follower_leaves_the_isr_but_not_below_its_minimum() {
+    let mut cluster = cluster(3, 2);
+    for id in [2, 3] {
+        cluster.broker_mut(id).troubles.stalled_disk = cluster.now() + ms(FOR_EVER);
+    }
+    cluster.produce(1, 0);
+    cluster.run_for(PATIENCE.lag - ms(50));
+    assert_eq!(cluster.state(0).isr, [1, 2, 3]);
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.state(0).isr, [1, 3]);
+    // Who can take its place does.
+    cluster.broker_mut(2).troubles = Default::default();
+    cluster.wait_for_isr(&[1, 2]);
+    cluster.commit(1);
+}
+
+#[test]
+fn a_follower_with_a_full_disk_is_not_waited_for() {
+    let mut cluster = cluster(3, 2);
+    cluster.broker_mut(3).troubles.full_disk = cluster.now() + ms(3_000);
+    cluster.produce(1, 0);
+    cluster.wait_for("a commit", ms(60), |it| it.broker(1).visible_end(0) == Some(2));
+    let entries = cluster.quorum.entries;
+    cluster.wait_for("its return", ms(3_500), Cluster::is_whole);
+    assert_eq!(cluster.quorum.entries, entries + 1, "it does not come and go meanwhile");
+}
+
+#[test]
+fn a_broker_that_outlives_a_refusal_is_judged_by_its_lease_until_it_restarts() {
+    let mut cluster = cluster(3, 2);
+    cluster.broker_mut(3).troubles.pause = cluster.now() + ms(100);
+    cluster.refuse(3);
+    cluster.wait_for_isr(&[1, 2]);
+    cluster.wait_for_isr(&[1, 2, 3]);
+    cluster.kill(3);
+    cluster.run_for(ms(1_000));
+    assert_eq!(cluster.fence_of(3), None);
+    cluster.start(3);
+    cluster.wait_for_registration(3);
+    cluster.kill(3);
+    cluster.run_for(ms(50));
+    assert_eq!(cluster.fence_of(3), Some(Fence::Refused));
+}
+
+#[test]
+fn a_controller_that_was_paused_fences_nobody_for_it() {
+    let mut cluster = cluster(3, 2);
+    let entries = cluster.quorum.entries;
+    cluster.net.lose_all();
+    cluster.net.now = cluster.now() + ms(10_000);
+    cluster.net.cut(3, CONTROLLER, 1_000);
+    cluster.run_for(ms(3_000));
+    assert_eq!(cluster.quorum.entries, entries);
+}
+
+#[test]
+fn a_blank_disk_that_would_empty_a_last_seat_waits_for_an_operator() {
+    let mut cluster = cluster(1, 1);
+    let own = cluster.broker(1).disk.clone();
+    cluster.kill(1);
+    cluster.blank_disk(1);
+    cluster.broker_mut(1).is_disk_replaced = false;
+    cluster.start(1);
+    cluster.run_for(ms(5_000));
+    assert_eq!((cluster.state(0).leader, &cluster.state(0).isr[..]), (NO_LEADER, &[1][..]));
+    // It was only not mounted.
+    cluster.crash(1);
+    cluster.broker_mut(1).disk = own;
+    cluster.start(1);
+    cluster.commit(1);
+    assert_eq!(cluster.broker(1).visible_end(0), Some(2));
+}
+
+#[test]
+fn a_registration_that_is_delayed_past_a_newer_one_costs_no_seat() {
+    let mut cluster = cluster(1, 1);
+    cluster.kill(1);
+    cluster.net.holds = |letter| matches!(letter.content, Content::Register(..));
+    cluster.start(1);
+    cluster.run_for(ms(200));
+    cluster.crash(1);
+    cluster.net.holds = |_| false;
+    cluster.start(1);
+    cluster.commit(1);
+    cluster.kill(1);
+    cluster.run_for(ms(3_000));
+    cluster.net.release();
+    cluster.run_for(ms(100));
+    assert_eq!(cluster.state(0).isr, [1]);
+}
+
+/// (b) of the model's list.
+#[test]
+fn a_request_to_add_a_broker_is_not_taken_for_its_blank_successor() {
+    let mut cluster = cluster(3, 2);
+    cluster.hold_expansion(3);
+    cluster.kill(3);
+    cluster.blank_disk(3);
+    cluster.part(1, 3);
+    cluster.start(3);
+    cluster.wait_for_registration(3);
+    cluster.net.release();
+    cluster.run_for(ms(1_000));
+    cluster.commit(1);
+}
+
+/// (c).
+#[test]
+fn a_copy_of_a_refused_request_finds_a_newer_partition_epoch() {
+    let mut cluster = cluster(3, 1);
+    cluster.hold_expansion(3);
+    cluster.net.holds = |_| false;
+    cluster.part(1, 3);
+    cluster.broker_mut(3).troubles.pause = cluster.now() + ms(1_000);
+    cluster.refuse(3);
+    cluster.run_for(ms(500));
+    cluster.commit(1);
+    cluster.wait_for_registration(3);
+    cluster.net.release();
+    cluster.run_for(ms(100));
+    assert_eq!(cluster.state(0).isr, [1, 2]);
+}
+
+/// (q): the leader and its follower lose their power, and the leader never returns.
+#[test]
+fn a_dead_leaders_request_takes_no_seat_that_is_pending() {
+    let mut cluster = cluster(2, 1);
+    cluster.net.holds = |letter| matches!(letter.content, Content::Alter(..));
+    cluster.part(1, 2);
+    cluster.produce(1, 0);
+    cluster.wait_for("a request", ms(2_000), |it| !it.net.held.is_empty());
+    cluster.crash(1);
+    cluster.kill(2);
+    cluster.fence_without_witness(2);
+    cluster.net.release();
+    cluster.start(2);
+    cluster.wait_for("a leader", ms(5_000), |it| it.produces_at(2));
+}
+
+/// (a): the leader of a middle epoch sends to one that has led a later one, and has just started again.
+#[test]
+fn a_process_that_is_not_registered_follows_nobody() {
+    let mut cluster = cluster(3, 1);
+    // 2 has a record of epoch 0 that 3 lacks.
+    cluster.part(1, 3);
+    cluster.produce(1, 0);
+    cluster.run_for(ms(50));
+    cluster.net.holds = |letter| letter.from == 3 && matches!(letter.content, Content::Frame(..));
+    cluster.broker_mut(2).troubles.pause = cluster.now() + ms(100);
+    cluster.kill(1);
+    cluster.wait_for("3 to lead", ms(100), |it| it.produces_at(3));
+    cluster.run_for(ms(200));
+    cluster.kill(3);
+    cluster.wait_for("2 to commit it", ms(200), |it| it.produces_at(2) && it.broker(2).visible_end(0) == Some(2));
+    // It has checkpointed nothing.
+    cluster.crash(2);
+    cluster.broker_mut(2).disk.logs[0].checkpointed = Committed::NOTHING;
+    cluster.part(2, CONTROLLER);
+    cluster.start(2);
+    cluster.net.release();
+    cluster.run_for(ms(100));
+    assert_eq!(cluster.broker(2).disk.logs[0].end(), 2);
+}
+
+/// (n).
+#[test]
+fn an_unclean_leaders_append_tells_of_it_before_the_metadata() {
+    let mut cluster = cluster(2, 1);
+    cluster.kill(2);
+    cluster.wait_for_isr(&[1]);
+    cluster.commit(1);
+    cluster.part(1, CONTROLLER);
+    cluster.wait_for("no leader", ms(3_000), |it| it.state(0).leader == NO_LEADER);
+    cluster.net.cut(1, 2, 500);
+    cluster.start(2);
+    cluster.wait_for_registration(2);
+    cluster.elect(ElectionType::Unclean, 0);
+    cluster.run_for(ms(1_000));
+    assert_eq!((cluster.broker(1).disk.logs[0].end(), cluster.broker(1).visible_end(0)), (1, Some(1)));
+}
+
+impl Cluster {
+    /// As when others have echoed that have no replica here.
+    fn fence_without_witness(&mut self, id: i32) {
+        let fencing = Fencing { brokers: [(id, Fence::Refused)].into(), ..Default::default() };
+        self.ask(ControllerRequest::FenceBrokers(fencing));
+        self.quorum.fail_over(&mut self.net, false);
+    }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    let scenarios: [(&str, fn()); 6] = [
+        ("unclean", an_unclean_leaders_append_tells_of_it_before_the_metadata),
+        ("late registration", a_registration_that_is_delayed_past_a_newer_one_costs_no_seat),
+        ("blank successor", a_request_to_add_a_broker_is_not_taken_for_its_blank_successor),
+        ("refused copy", a_copy_of_a_refused_request_finds_a_newer_partition_epoch),
+        ("dead leader's request", a_dead_leaders_request_takes_no_seat_that_is_pending),
+        ("unregistered", a_process_that_is_not_registered_follows_nobody),
+    ];
+    crate::assert_found(&engine::planted::Bug::OF_REPLICATION, crate::seeds(200), super::nemesis::live, &scenarios);
+}

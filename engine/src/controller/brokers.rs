@@ -29,12 +29,12 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Whether it has the disks as that process has left them, and no blank or older ones.
-    pub(super) fn succeeds(&self, registered: &Broker) -> bool {
-        let mut known = registered.directories.iter().filter_map(|id| self.directories.get(id)).peekable();
-        // One that was alone has named none; its start has seen to it that they are its own.
-        registered.directories.is_empty()
-            || (known.peek().is_some() && known.all(|incarnations| incarnations.contains(&registered.incarnation)))
+    /// Whether it has all disks as that process has left them. Nobody knows here which partition was on which.
+    pub fn succeeds(&self, registered: &Broker) -> bool {
+        let knows_it = |incarnations: &Vec<Uuid>| incarnations.contains(&registered.incarnation);
+        // One that was alone has named no directories.
+        self.directories.values().any(knows_it)
+            && registered.directories.iter().all(|id| self.directories.get(id).is_some_and(knows_it))
     }
 }
 

@@ -91,8 +91,8 @@ struct Term {
     due: BTreeMap<i32, Fence>,
     /// The first nonce after each broker's removal fell due; for others the first one of all.
     fell_due: BTreeMap<i32, u64>,
-    /// The first nonce after each broker's last registration; for others the first one of all.
-    registered: BTreeMap<i32, u64>,
+    /// The process of each broker that was last admitted, and the first nonce after that.
+    admitted: BTreeMap<i32, (Uuid, u64)>,
     first_echo_at: Option<Instant>,
     /// Fenced brokers that may stand in an ISR beside unfenced ones.
     pending: BTreeSet<i32>,
@@ -141,7 +141,7 @@ impl Sessions {
             nonce,
             due: BTreeMap::new(),
             fell_due: BTreeMap::new(),
-            registered: BTreeMap::new(),
+            admitted: BTreeMap::new(),
             first_echo_at: None,
             pending: image.brokers.keys().copied().filter(|id| image.is_fenced(*id)).collect(),
             has_echoes: true,
@@ -209,7 +209,8 @@ impl Sessions {
         if registered.is_some_and(|known| known.incarnation == registration.broker.incarnation) {
             return Admission::Now;
         }
-        let fresh = term.registered.get(&id).copied().unwrap_or(term.first_nonce)..=term.nonce;
+        let last = term.admitted.get(&id).copied();
+        let fresh = last.map_or(term.first_nonce, |(_, nonce)| nonce)..=term.nonce;
         if !fresh.contains(&echo) && !planted!(LateRegistration) {
             return Admission::Later;
         }
@@ -227,8 +228,10 @@ impl Sessions {
                 return Admission::Later;
             }
         }
-        term.nonce += 1;
-        term.registered.insert(id, term.nonce);
+        if last.is_none_or(|(incarnation, _)| incarnation != registration.broker.incarnation) {
+            term.nonce += 1;
+            term.admitted.insert(id, (registration.broker.incarnation, term.nonce));
+        }
         Admission::Now
     }
 
@@ -238,7 +241,7 @@ impl Sessions {
         self.make_up_for_pause(now);
         self.follow(now, image);
         self.judge_leases(now, image);
-        self.to_fence(now, image).or_else(|| self.to_unfence(now, image))
+        self.next_fencing(now, image).or_else(|| self.next_unfencing(now, image))
     }
 
     /// These fenced brokers still stand in an ISR beside unfenced ones.
@@ -248,8 +251,9 @@ impl Sessions {
         }
     }
 
-    /// A voter that did not run has heard nobody, and that is no broker's fault.
-    fn make_up_for_pause(&mut self, now: Instant) {
+    /// A voter that did not run has heard nobody, and that is no broker's fault. To be called instead of
+    /// [`Sessions::look`] while the voter runs and cannot decide.
+    pub fn make_up_for_pause(&mut self, now: Instant) {
         let gap = now.since(std::mem::replace(&mut self.last_look, now));
         if gap > self.timing.heartbeat {
             for session in self.sessions.values_mut() {
@@ -281,7 +285,7 @@ impl Sessions {
     }
 
     /// Those that are due, when the others have echoed; or those that are pending, when more have.
-    fn to_fence(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
+    fn next_fencing(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_mut()?;
         term.due.retain(|id, _| !image.is_fenced(*id));
         let others = self.sessions.iter().filter(|(id, _)| !image.is_fenced(**id) && !term.due.contains_key(id));
@@ -304,11 +308,12 @@ impl Sessions {
     }
 
     /// One that is back takes the seats of all that are not: so it too has to have outlived them.
-    fn to_unfence(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
+    fn next_unfencing(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_ref()?;
+        let last_fell_due = term.fell_due.values().copied().max().unwrap_or(term.first_nonce);
         let is_back = |(id, session): &(&i32, &Session)| {
             let is_willing = session.last.is_some_and(|last| last.is_ready && !last.is_stopping);
-            let is_alive = now < session.lease_end && term.echoes(session.last, term.nonce);
+            let is_alive = now < session.lease_end && term.echoes(session.last, last_fell_due);
             image.is_fenced(**id) && is_willing && is_alive && !term.pending.contains(id)
         };
         let back: BTreeSet<i32> = self.sessions.iter().filter(is_back).map(|(id, _)| *id).collect();

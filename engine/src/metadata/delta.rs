@@ -13,6 +13,8 @@ pub struct MetadataDelta {
     pub topics: BTreeSet<Uuid>,
     /// Whether anything was set for brokers: topics may have other values in force.
     pub has_broker_configs: bool,
+    /// Whether a broker has registered, or was fenced or unfenced. Leaders have to learn that, also if no partition has changed.
+    pub has_brokers: bool,
     /// Groups of which settings were changed.
     pub groups: BTreeSet<String>,
 }
@@ -28,14 +30,13 @@ impl MetadataDelta {
                 self.topics.insert(*topic_id);
             }
             MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
+            MetadataRecord::RegisterBroker(_) | MetadataRecord::BrokerStanding { .. } => self.has_brokers = true,
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
                 self.groups.insert(resource.clone());
             }
             // No core derives anything from these that it would have to change: it looks them up in the image when it needs them.
             MetadataRecord::Cluster { .. }
             | MetadataRecord::ProducerIds { .. }
-            | MetadataRecord::RegisterBroker(_)
-            | MetadataRecord::BrokerStanding { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }
             | MetadataRecord::ScramCredential { .. }

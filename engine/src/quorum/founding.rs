@@ -61,6 +61,27 @@ pub enum Wait {
     Round,
 }
 
+impl std::fmt::Display for Wait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Wait::Unheard(nodes) => write!(
+                f,
+                "the cluster is not founded before the nodes {nodes:?} are heard; if one never comes, empty the data directories of \
+                 all, and start them with a shorter list of controllers"
+            ),
+            Wait::OtherList(node, list) => {
+                write!(f, "the cluster is not founded, for node {node} has the controllers {list:?}; all need the same")
+            }
+            Wait::FoundedWithout(founding) => write!(
+                f,
+                "cluster {} was founded with another data directory of this node, and this one has no vote; is the disk mounted?",
+                founding.cluster_id
+            ),
+            Wait::Round => write!(f, "the cluster is being founded"),
+        }
+    }
+}
+
 /// One listed node's part.
 #[derive(Debug)]
 pub struct Founder {
@@ -118,7 +139,7 @@ impl Founder {
             return None;
         }
         match hello.founding {
-            Some(offered) => self.accept(offered, hello.echo),
+            Some(offered) => self.accept(offered, hello.echo, random),
             None if self.is_founder(self.identity.node_id) => {
                 self.confirmed.extend((self.round.is_some() && hello.round == self.round).then_some(from));
                 self.found(random)
@@ -149,14 +170,20 @@ impl Founder {
         }
         let all = self.heard.values().map(|hello| &hello.identity).chain([&self.identity]);
         let voters = all.map(|identity| (identity.node_id, identity.directory_id)).collect();
-        Some(self.holds.insert(Founding { cluster_id: random_id(random), voters }))
+        Some(self.hold(Founding { cluster_id: random_id(random), voters }, random))
     }
 
     /// F3.
-    fn accept(&mut self, offered: Founding, echo: Option<u64>) -> Option<&Founding> {
+    fn accept(&mut self, offered: Founding, echo: Option<u64>, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         let is_named = self.is_named_in(&offered) || planted!(AcceptByNode);
         let is_only_one = self.heard.values().flat_map(|hello| &hello.founding).all(|held| *held == offered);
-        (is_named && is_only_one && echo == Some(self.nonce)).then(|| &*self.holds.insert(offered))
+        (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.hold(offered, random))
+    }
+
+    /// With a new nonce, so that what echoes it is from after the founding.
+    fn hold(&mut self, founding: Founding, random: &mut dyn FnMut() -> u64) -> &Founding {
+        self.nonce = random();
+        self.holds.insert(founding)
     }
 
     fn is_founder(&self, node_id: i32) -> bool {

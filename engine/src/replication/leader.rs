@@ -126,7 +126,8 @@ impl Leader {
             let process = Process { broker, incarnation: image.incarnation(broker).unwrap_or_default() };
             let known = before.iter().position(|known| known.process.broker == broker).map(|at| before.swap_remove(at));
             let is_asked = !is_newer && known.as_ref().is_some_and(|known| known.is_asked);
-            // Another process may have another disk.
+            // Another process may have another disk. It may have answered in this round already, unheard.
+            let round = known.as_ref().map_or(0, |known| known.round.wrapping_add(1));
             let known = known.filter(|known| known.process == process || planted!(AckWithoutIncarnation));
             let mut follower = Progress {
                 process,
@@ -134,7 +135,7 @@ impl Leader {
                 is_in_isr: state.isr.contains(&broker),
                 is_in_elr: state.elr.contains(&broker),
                 is_asked,
-                ..known.unwrap_or_else(|| Progress::new(process, log.end))
+                ..known.unwrap_or_else(|| Progress { round, ..Progress::new(process, log.end) })
             };
             follower.note_owed(now, log.end);
             self.followers.push(follower);
@@ -152,11 +153,13 @@ impl Leader {
 
     /// The maximal ISR, but for the leader.
     fn waited_for(&self) -> impl Iterator<Item = &Progress> {
-        self.followers.iter().filter(|follower| {
-            let is_left_out = |asked: &Request| asked.change.isr.iter().all(|(id, _)| *id != follower.process.broker);
-            let is_dropped = (planted!(ShrinkBeforeCommit) && self.request.as_ref().is_some_and(is_left_out))
-                || (planted!(HwSkipsPending) && follower.is_fenced);
-            (follower.is_in_isr || (follower.is_asked && !planted!(HwOverCommittedIsr))) && !is_dropped
+        let is_asked_out = |it: &Progress| {
+            self.request.as_ref().is_some_and(|asked| asked.change.isr.iter().all(|(id, _)| *id != it.process.broker))
+        };
+        self.followers.iter().filter(move |follower| match follower {
+            it if planted!(ShrinkBeforeCommit) && is_asked_out(it) => false,
+            it if planted!(HwSkipsPending) && it.is_fenced => false,
+            it => it.is_in_isr || (it.is_asked && !planted!(HwOverCommittedIsr)),
         })
     }
 

@@ -109,8 +109,8 @@ fn live(seed: u64) {
                 all.replace_disk(one.min(other), &ALL);
                 replaced += 1;
             }
-            ..25 => drop(all.send(one, other)),
-            ..40 => all.tell(one, other),
+            3..25 => drop(all.send(one, other)),
+            25..40 => all.tell(one, other),
             _ => {
                 let late = all.chance.below(lateness) as usize;
                 all.sent.len().checked_sub(1 + late).into_iter().for_each(|number| all.deliver(number));
@@ -150,6 +150,20 @@ fn an_offer_of_a_disk_that_is_gone_is_void_after_the_next_round() {
     all.let_found();
     all.deliver(late);
     assert_eq!(all.holders(), [0]);
+}
+
+#[test]
+fn hellos_of_disks_that_were_gone_before_a_founding_do_not_doom_it() {
+    let mut all = Nodes::new(1);
+    let late = [1, 2].map(|id| {
+        all.tell(0, id);
+        let late = all.send(id, 0);
+        all.replace_disk(id, &ALL);
+        late
+    });
+    all.let_found();
+    late.into_iter().for_each(|number| all.deliver(number));
+    assert!(!all.process(0).is_doomed());
 }
 
 #[test]

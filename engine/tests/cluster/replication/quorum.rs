@@ -47,6 +47,10 @@ impl Quorum {
         self.sessions.activate(net.now, self.controller.image(), net.chance.below(u64::MAX));
     }
 
+    pub(super) fn nonce(&self) -> Option<u64> {
+        self.sessions.nonce()
+    }
+
     pub(super) fn on_refused(&mut self, broker: i32) {
         let image = self.controller.image();
         self.sessions.on_refused(image, broker, image.incarnation(broker).unwrap_or_default());

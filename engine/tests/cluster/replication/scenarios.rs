@@ -1,10 +1,11 @@
 //! What chance hardly reaches, and what an operator is promised in time.
 
 use engine::controller::ControllerRequest;
-use engine::controller::brokers::Fencing;
+use engine::controller::brokers::{Fencing, Registration};
 use engine::controller::elections::ElectionType;
-use engine::metadata::brokers::Fence;
+use engine::metadata::brokers::{Broker, Fence};
 use engine::metadata::partitions::NO_LEADER;
+use engine::protocol::Uuid;
 use engine::replication::Committed;
 
 use super::broker::PATIENCE;
@@ -197,6 +198,56 @@ fn a_registration_that_is_delayed_past_a_newer_one_costs_no_seat() {
     cluster.net.release();
     cluster.run_for(ms(100));
     assert_eq!(cluster.state(0).isr, [1]);
+}
+
+#[test]
+fn a_follower_that_has_answered_before_its_leader_knew_its_process_answers_again() {
+    let mut cluster = cluster(2, 2);
+    cluster.part(2, 1);
+    cluster.kill(1);
+    cluster.wait_for("a new leader", ms(100), |it| it.produces_at(2));
+    // So the first probe of this epoch arrives, and no link has broken.
+    cluster.net.heal();
+    cluster.net.holds = |letter| matches!(letter.content, Content::Frame(..)) && letter.from == 2;
+    cluster.kill(2);
+    cluster.run_for(ms(100));
+    cluster.start(2);
+    cluster.wait_for("it to lead again", ms(1_000), |it| it.produces_at(2));
+    cluster.run_for(ms(50));
+    cluster.broker_mut(2).troubles.stalled_metadata = cluster.now() + ms(1_000);
+    cluster.start(1);
+    cluster.run_for(ms(500));
+    cluster.net.release();
+    cluster.wait_for_isr(&[1, 2]);
+}
+
+#[test]
+fn a_registration_that_is_refused_again_and_again_keeps_nobody_fenced() {
+    let mut cluster = Cluster::new(1, 2, &[vec![1], vec![2]], 1);
+    [1, 2].into_iter().for_each(|id| cluster.kill(id));
+    cluster.blank_disk(1);
+    cluster.broker_mut(1).is_disk_replaced = false;
+    cluster.start(1);
+    cluster.run_for(ms(3_000));
+    let before = cluster.quorum.nonce();
+    cluster.run_for(ms(1_000));
+    assert_eq!(cluster.quorum.nonce(), before);
+}
+
+#[test]
+fn a_seat_is_kept_only_with_all_directories_as_the_registered_process_left_them() {
+    let (one, other, blank, old, new) = (Uuid([1; 16]), Uuid([2; 16]), Uuid([3; 16]), Uuid([4; 16]), Uuid([5; 16]));
+    let succeeds = |registered: &[Uuid], directories: &[(Uuid, &[Uuid])]| {
+        let directories = directories.iter().map(|(id, incarnations)| (*id, incarnations.to_vec())).collect();
+        let registration =
+            Registration { broker: Broker::default(), directories, unproved: [].into(), is_disk_replaced: false };
+        registration.succeeds(&Broker { incarnation: old, directories: registered.to_vec(), ..Broker::default() })
+    };
+    assert!(succeeds(&[one, other], &[(one, &[old, new]), (other, &[old, new]), (blank, &[new])]));
+    assert!(!succeeds(&[one, other], &[(one, &[old, new]), (other, &[new])]));
+    assert!(!succeeds(&[one, other], &[(one, &[old, new]), (blank, &[new])]));
+    assert!(succeeds(&[], &[(one, &[old, new])]), "a broker that was alone");
+    assert!(!succeeds(&[], &[(blank, &[new])]));
 }
 
 /// (b) of the model's list.

@@ -2,7 +2,7 @@
 //!
 //! Read in this order: [`io`] is the seam to the world, [`accounts`] a core's memory, [`record`] and [`protocol`] know bytes, [`log`] keeps
 //! them, [`metadata`] is what the cluster is, [`controller`] decides how it changes, [`coordinator`] what becomes of groups,
-//! [`shard`] is one core's loop over its partitions.
+//! [`shard`] is one core's loop over its partitions. Between nodes, [`link`] carries what [`quorum`] and [`replication`] say.
 
 /// Whether a planted bug is on; always false, and gone from the code, without the feature `planted`.
 #[cfg(feature = "planted")]

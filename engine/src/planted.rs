@@ -260,9 +260,18 @@ pub enum Bug {
     AcceptByNode,
     /// Nodes with different lists found together (`lists-not-compared`).
     ListsNotCompared,
+    /// A voter acknowledges an entry, or gives its vote, before that is durable.
+    AcknowledgesEntryEarly,
+    /// A new leader of the quorum decides before it has applied what its predecessors committed.
+    DecidesBeforeOwnEntry,
+    /// The controller replies when it has proposed.
+    RepliesBeforeCommit,
 }
 
 impl Bug {
+    /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
+    pub const OF_QUORUM: [Bug; 3] = [Bug::AcknowledgesEntryEarly, Bug::DecidesBeforeOwnEntry, Bug::RepliesBeforeCommit];
+
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
     pub const OF_REPLICATION: [Bug; 31] = [
         Bug::HwOverCommittedIsr,

@@ -31,8 +31,8 @@ pub use request::{
 
 use crate::io::Pace;
 use crate::metadata::image::ApplyError;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal, random_id};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
+use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// What a decision is made on, and the records that it becomes.
 pub(crate) struct Context<'a> {
@@ -182,11 +182,11 @@ impl Controller {
     }
 
     /// The records that found a cluster; none if it has been founded.
-    pub(crate) fn found(&self, random: &mut dyn FnMut() -> u64) -> Vec<MetadataRecord> {
+    pub(crate) fn found(&self, cluster_id: impl FnOnce() -> Uuid) -> Vec<MetadataRecord> {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        let mut records = vec![MetadataRecord::Cluster { id: random_id(random).to_string() }];
+        let mut records = vec![MetadataRecord::Cluster { id: cluster_id().to_string() }];
         records.extend(features::min_insync_replicas(&self.image, &self.settings));
         records
     }

@@ -466,10 +466,10 @@ fn producer_ids_are_given_once() {
 #[test]
 fn an_images_records_make_it_again() {
     let mut cluster = Cluster::new(&[("num.partitions", "3")]);
-    let founded = cluster.controller.found(&mut || 77);
+    let founded = cluster.controller.found(|| Uuid([77; 16]));
     cluster.controller.apply(&founded, 0).expect("the first record");
     assert_eq!(cluster.controller.image().cluster_id.len(), 22);
-    assert_eq!(cluster.controller.found(&mut || 78), []);
+    assert_eq!(cluster.controller.found(|| Uuid([78; 16])), []);
     cluster.create(vec![topic("t1", -1, -1), topic("t2", 7, 1), with_config("durability", "relaxed")]);
     cluster.alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))]).expect("a dynamic config");
     cluster.alter(broker("1"), &[("log.roll.ms", SET, Some("1234"))]).expect("a dynamic config");
@@ -610,7 +610,7 @@ fn long_lists_are_edited_in_linear_time() {
 #[test]
 fn how_many_replicas_must_be_in_sync_is_the_clusters_matter() {
     let mut cluster = Cluster::new(&[("min.insync.replicas", "2")]);
-    let founded = cluster.controller.found(&mut || 77);
+    let founded = cluster.controller.found(|| Uuid([77; 16]));
     cluster.controller.apply(&founded, 0).expect("the first records");
     let in_force = |cluster: &Cluster| cluster.controller.image().cluster_configs.get("min.insync.replicas").cloned();
     assert_eq!(in_force(&cluster).as_deref(), Some("2"), "what this broker was started with holds for all");

@@ -3,8 +3,15 @@
 //! The invariant: an image is shown, and a reply given, only when all records up to it are durable in the
 //! metadata log. One voter so far: durable here is committed. Knows no cores: whoever asked publishes the image
 //! to all of them before the replies go out.
+//!
+//! That is [`Quorum`], which every broker runs. [`member`] does the same among several nodes, by Raft; only simulations run it yet.
 
+mod active;
 pub mod founding;
+pub mod member;
+mod message;
+mod raft_log;
+mod voter;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +25,7 @@ use crate::io::{Io, Pace};
 use crate::log::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 use crate::metadata::image::ApplyError;
 use crate::metadata::records::{self, RecordError};
-use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings};
+use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::{ErrorCode, Refusal};
 
 /// The directory of the metadata log in the data directory. No topic can have such a name.
@@ -100,7 +107,7 @@ impl Quorum {
 
     async fn found(&mut self) -> io::Result<()> {
         let io = self.io.clone();
-        let records = self.controller.found(&mut || io.random_u64());
+        let records = self.controller.found(|| random_id(&mut || io.random_u64()));
         let mut draft = Draft::new(&self.controller);
         let (encoded, after) = (records::encode_all(&records), self.controller.with(&records));
         draft.add(records, &encoded, after);

@@ -1,5 +1,7 @@
-//! The cluster's protocols as the engine decides them, on clocks, networks and disks that are only values.
+//! The cluster's protocols as the engine decides them.
 //!
+//! `quorum.rs` has the metadata cores of several nodes live in the simulated world, with its sockets and disks. The others have
+//! clocks, networks and disks that are only values.
 //! `replication/` has the controller and the replicas of brokers live through faults, and holds the invariants of the model
 //! `replication` after each event; `founding.rs` has nodes found a cluster. A seed takes milliseconds: `SEEDS=n` lives more of them, from
 //! `SEED` on. With `--features planted` the models' errors are put in.
@@ -7,6 +9,7 @@
 #[path = "../node/chance.rs"]
 mod chance;
 mod founding;
+mod quorum;
 mod replication;
 
 use std::ops::Range;

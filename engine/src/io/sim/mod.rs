@@ -246,8 +246,7 @@ impl World {
     }
 
     /// Holds back what `from` sends to `to`, until a heal.
-    #[cfg(test)]
-    pub(crate) fn cut(&self, from: NodeId, to: NodeId) {
+    pub fn cut(&self, from: NodeId, to: NodeId) {
         self.0.net.borrow_mut().cut(&[(from.0, to.0)]);
     }
 

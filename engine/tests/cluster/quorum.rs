@@ -1,0 +1,414 @@
+//! Three or five metadata cores in the simulated world: they found a cluster, register, make topics, and outlive each other.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::controller::sessions::Timing;
+use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine::io::Class;
+use engine::io::sim::{CrashKind, Faults, NodeId, World};
+use engine::link::frame::{self, Sender};
+use engine::metadata::brokers::Broker;
+use engine::metadata::{MetadataImage, Settings};
+use engine::protocol::{ErrorCode, Uuid};
+use engine::quorum::member::{Member, MemberConfig};
+
+use crate::chance::Chance;
+use crate::{failing, seeds};
+
+const PORT: u16 = 9093;
+
+fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+struct Node {
+    machine: NodeId,
+    member: Rc<Member>,
+    directory: String,
+    seen_offset: Cell<i64>,
+    /// Why its last process has ended by itself.
+    error: Rc<RefCell<Option<String>>>,
+}
+
+struct Cluster {
+    world: World,
+    /// Their ids count from 0.
+    nodes: Vec<Node>,
+    /// The first image that was seen of each offset.
+    images: RefCell<BTreeMap<i64, Arc<MetadataImage>>>,
+    /// Topics of which a controller has said that they are made, and blocks of producer ids that it has given out.
+    made: Rc<RefCell<BTreeMap<String, Uuid>>>,
+    blocks: Rc<RefCell<BTreeSet<i64>>>,
+    asked: u64,
+}
+
+impl Cluster {
+    fn new(seed: u64, nodes: usize, faults: Faults) -> Cluster {
+        let world = World::new(seed, faults);
+        let node = |_| Node {
+            machine: world.add_node(),
+            member: Rc::default(),
+            directory: "/a".to_owned(),
+            seen_offset: Cell::new(-1),
+            error: Rc::default(),
+        };
+        let nodes = (0..nodes).map(node).collect();
+        Cluster { world, nodes, images: RefCell::default(), made: Rc::default(), blocks: Rc::default(), asked: 0 }
+    }
+
+    /// Three that are whole, with a topic on all of them.
+    fn whole(seed: u64) -> Cluster {
+        let mut cluster = Cluster::new(seed, 3, Faults::none());
+        (0..3).for_each(|id| cluster.start(id));
+        cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
+        cluster.ask(cluster.active().expect("it is whole"), 3);
+        cluster.wait_for("a topic", ms(100), |it| it.is_whole() && !it.made.borrow().is_empty());
+        cluster
+    }
+
+    fn start(&mut self, id: usize) {
+        let address = |node: &Node| SocketAddr::new(self.world.address(node.machine), PORT);
+        let config = MemberConfig {
+            directory: self.nodes[id].directory.clone().into(),
+            controllers: (0..).zip(self.nodes.iter().map(address)).collect(),
+            broker: Broker { id: id as i32, shards: 1, ..Broker::default() },
+            settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
+            timing: Timing::default(),
+        };
+        let node = &mut self.nodes[id];
+        node.member = Rc::default();
+        self.world.start(node.machine, 1, |io| {
+            let (run, error) = (node.member.clone().run(io, config.clone()), node.error.clone());
+            async move { drop(error.replace(run.await.err().map(|error| error.to_string()))) }
+        });
+    }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
+        self.nodes.iter().enumerate().filter(|(_, node)| self.world.is_running(node.machine))
+    }
+
+    fn active(&self) -> Option<usize> {
+        self.running().find(|(_, node)| node.member.is_active()).map(|(id, _)| id)
+    }
+
+    /// Asks a node for a topic and for producer ids.
+    fn ask(&mut self, id: usize, replication_factor: i16) {
+        self.asked += 1;
+        let topic =
+            NewTopic { name: format!("t{}", self.asked), partitions: 6, replication_factor, ..NewTopic::default() };
+        let create = ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false };
+        for request in [create, ControllerRequest::AllocateProducerIds { count: 1_000 }] {
+            let (member, made, blocks) = (self.nodes[id].member.clone(), self.made.clone(), self.blocks.clone());
+            self.world.io(self.nodes[id].machine, 0).spawn(Class::Foreground, async move {
+                match member.ask(request).await {
+                    Some(ControllerReply::CreateTopics(topics)) => {
+                        made.borrow_mut()
+                            .extend(topics.into_iter().filter_map(|it| Some((it.name, it.result.ok()?.id))));
+                    }
+                    Some(ControllerReply::AllocateProducerIds(Ok(block))) => {
+                        assert!(
+                            blocks.borrow_mut().insert(block.first),
+                            "producer ids from {} are given twice",
+                            block.first
+                        );
+                    }
+                    _ => {}
+                }
+            });
+        }
+    }
+
+    /// Asks a node whether a topic could be made.
+    fn check_a_topic(&self, id: usize) -> Result<(), ErrorCode> {
+        let topic =
+            NewTopic { name: "checked".to_owned(), partitions: 1, replication_factor: 1, ..NewTopic::default() };
+        let (member, answer) = (self.nodes[id].member.clone(), Rc::new(Cell::new(None)));
+        let (request, told) =
+            (ControllerRequest::CreateTopics { topics: vec![topic], validate_only: true }, answer.clone());
+        self.world.io(self.nodes[id].machine, 0).spawn(Class::Foreground, async move {
+            let Some(ControllerReply::CreateTopics(topics)) = member.ask(request).await else {
+                unreachable!("it runs")
+            };
+            told.set(Some(topics[0].result.as_ref().map(drop).map_err(|refusal| refusal.error)));
+        });
+        self.wait_for("a reply", ms(5_000), |_| answer.get().is_some());
+        answer.get().expect("it has come")
+    }
+
+    /// An image is its offset's, on whichever node, in whichever life.
+    fn look(&self) {
+        for (_, node) in self.running() {
+            let image = node.member.image();
+            if node.seen_offset.replace(image.offset) != image.offset {
+                let mut images = self.images.borrow_mut();
+                let first = images.entry(image.offset).or_insert_with(|| image.clone());
+                assert!(*first == image, "two images have the offset {}", image.offset);
+            }
+        }
+    }
+
+    fn assert_keeps_its_word(&self, image: &MetadataImage) {
+        for (name, id) in self.made.borrow().iter() {
+            assert_eq!(image.names.get(name), Some(id), "topic {name} was acknowledged");
+        }
+        assert!(self.blocks.borrow().last().is_none_or(|last| *last < image.next_producer_id), "so were these ids");
+    }
+
+    /// Gives how long it took.
+    fn wait_for(&self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
+        let began = self.world.now();
+        while !has_come(self) {
+            let state =
+                |node: &Node| (node.member.image().offset, node.member.image().brokers.clone(), node.error.clone());
+            assert!(
+                self.world.now().since(began) < most,
+                "in vain for {what}: {:?}",
+                self.nodes.iter().map(state).collect::<Vec<_>>()
+            );
+            self.world.run_for(ms(5));
+            self.look();
+        }
+        self.world.now().since(began)
+    }
+
+    fn run_for(&self, duration: Duration) {
+        let end = self.world.now() + duration;
+        self.wait_for("time", duration + ms(10), |it| it.world.now() >= end);
+    }
+
+    /// Whether all run, have the same image, and are unfenced in it.
+    fn is_whole(&self) -> bool {
+        let Some(image) = self.active().map(|id| self.nodes[id].member.image()) else { return false };
+        let is_there =
+            |(id, node): &(usize, &Node)| node.member.image().offset == image.offset && !image.is_fenced(*id as i32);
+        self.running().filter(is_there).count() == self.nodes.len()
+    }
+
+    /// Whether another node's image has others lead all partitions.
+    fn has_replaced(&self, id: usize) -> bool {
+        let image = self.nodes[(id + 1) % self.nodes.len()].member.image();
+        let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
+        image.is_fenced(id as i32) && states.all(|state| state.leader >= 0 && !state.isr.contains(&(id as i32)))
+    }
+}
+
+/// Gives how many topics were made, and the hash of all that has happened.
+fn live_and_count(seed: u64) -> (usize, u64) {
+    let mut chance = Chance::new(seed);
+    let count = if seed % 4 == 3 { 5 } else { 3 };
+    let mut cluster = Cluster::new(seed, count, Faults::swarm(seed, false));
+    for _ in 0..120 {
+        let any = chance.below(count as u64) as usize;
+        let id = cluster.active().filter(|_| chance.below(2) == 0).unwrap_or(any);
+        let (machine, kind) =
+            (cluster.nodes[id].machine, [CrashKind::Kill, CrashKind::PowerLoss][chance.below(2) as usize]);
+        let is_running = cluster.world.is_running(machine);
+        if is_running {
+            cluster.ask(id, 1 + chance.below(2) as i16);
+        }
+        // Soon after the request, while its entry is under way.
+        let soon = Duration::from_micros(chance.below(3_000));
+        match chance.below(24) {
+            0..=2 if is_running => cluster.world.crash_after(machine, kind, soon),
+            3 => cluster
+                .running()
+                .for_each(|(_, node)| cluster.world.crash_after(node.machine, CrashKind::TotalPowerLoss, soon)),
+            4 if is_running => cluster.world.pause(machine, ms(chance.below(3_000))),
+            5 if any != id => cluster.world.cut(machine, cluster.nodes[any].machine),
+            6..=8 => cluster.world.heal(),
+            _ => {}
+        }
+        cluster.run_for(ms(chance.below(500)));
+        for id in (0..count).filter(|_| chance.below(3) > 0) {
+            if !cluster.world.is_running(cluster.nodes[id].machine) {
+                cluster.start(id);
+            }
+        }
+    }
+    cluster.world.set_faults(Faults::none());
+    cluster.world.heal();
+    // Until what has struck before has ended the processes that it is going to.
+    for _ in 0..3 {
+        (0..count).for_each(|id| {
+            if !cluster.world.is_running(cluster.nodes[id].machine) {
+                cluster.start(id)
+            }
+        });
+        cluster.run_for(ms(3_000));
+    }
+    cluster.wait_for("all to be back", ms(30_000), Cluster::is_whole);
+    let image = cluster.nodes[0].member.image();
+    cluster.assert_keeps_its_word(&image);
+    assert!(
+        image.topics.values().flat_map(|topic| &topic.partitions).all(|state| state.leader >= 0),
+        "all have their disks"
+    );
+    let made = cluster.made.borrow().len();
+    (made, cluster.world.trace_hash())
+}
+
+fn live(seed: u64) {
+    live_and_count(seed);
+}
+
+#[test]
+fn what_a_controller_has_answered_is_kept() {
+    assert_eq!(failing(seeds(24), live).collect::<Vec<_>>(), []);
+}
+
+#[test]
+fn a_seed_is_lived_the_same_twice_and_much_happens_in_it() {
+    let lives: Vec<_> = (0..4).map(live_and_count).collect();
+    assert_eq!(lives, (0..4).map(live_and_count).collect::<Vec<_>>());
+    assert!(lives.iter().map(|(made, _)| made).sum::<usize>() > 4 * 10, "{lives:?}");
+}
+
+#[test]
+fn a_killed_node_is_replaced_long_before_its_lease_runs_out_and_comes_back() {
+    for seed in 0..6 {
+        let mut cluster = Cluster::whole(seed);
+        let (is_controller, active) = (seed % 2 == 0, cluster.active().expect("it is whole"));
+        let id = if is_controller { active } else { (active + 1) % 3 };
+        cluster.run_for(ms(500));
+        cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
+        cluster.wait_for("other leaders", ms(if is_controller { 300 } else { 60 }), |it| it.has_replaced(id));
+        cluster.start(id);
+        cluster.wait_for("its return", ms(1_000), Cluster::is_whole);
+    }
+}
+
+#[test]
+fn a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it() {
+    for seed in 0..12 {
+        let mut cluster = Cluster::whole(seed);
+        let old = cluster.active().expect("it is whole");
+        cluster.world.set_faults(Faults { slow_disk: 0.5, ..Faults::none() });
+        cluster.ask(old, 1);
+        assert!(cluster.world.run_until(ms(5_000), || cluster.made.borrow().len() == 2));
+        cluster.nodes.iter().for_each(|node| cluster.world.crash(node.machine, CrashKind::TotalPowerLoss));
+        cluster.world.set_faults(Faults::none());
+        (0..3).filter(|id| *id != old).for_each(|id| cluster.start(id));
+        assert!(cluster.world.run_until(ms(10_000), || cluster.active().is_some()));
+        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("there is one")].member.image());
+    }
+}
+
+#[test]
+fn a_paused_controller_is_replaced_within_its_lease_and_one_second() {
+    let cluster = Cluster::whole(1);
+    let id = cluster.active().expect("it is whole");
+    cluster.world.pause(cluster.nodes[id].machine, ms(5_000));
+    cluster.wait_for("other leaders", ms(3_000), |it| it.has_replaced(id));
+    cluster.run_for(ms(3_000));
+    cluster.wait_for("its return", ms(2_000), Cluster::is_whole);
+}
+
+#[test]
+fn a_controller_that_is_cut_off_confirms_nothing_also_if_nothing_would_change() {
+    let cluster = Cluster::whole(1);
+    let (active, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("it is whole");
+    (0..3).filter(|id| *id != active).for_each(|id| cluster.world.cut(cluster.nodes[id].machine, machine));
+    assert_eq!(cluster.check_a_topic(active), Err(ErrorCode::RequestTimedOut));
+}
+
+#[test]
+fn a_node_without_a_founding_says_that_it_is_no_controller() {
+    let mut cluster = Cluster::new(1, 3, Faults::none());
+    cluster.start(0);
+    assert_eq!(cluster.check_a_topic(0), Err(ErrorCode::NotController));
+}
+
+#[test]
+fn a_node_that_cannot_write_metadata_is_fenced_until_it_can() {
+    let mut cluster = Cluster::whole(1);
+    let active = cluster.active().expect("it is whole");
+    let id = (active + 1) % 3;
+    cluster.world.fill_disk(cluster.nodes[id].machine, 0);
+    // Until the room is used up that its files have taken ahead.
+    for _ in 0..700 {
+        cluster.ask(active, 4);
+        cluster.run_for(ms(10));
+    }
+    cluster.wait_for("other leaders", ms(5_000), |it| it.has_replaced(id));
+    cluster.world.set_disk_capacity(cluster.nodes[id].machine, 1 << 30);
+    cluster.wait_for("its return", ms(5_000), Cluster::is_whole);
+}
+
+#[test]
+fn strangers_that_keep_connections_open_keep_no_peer_out() {
+    let mut cluster = Cluster::whole(1);
+    let id = (cluster.active().expect("it is whole") + 1) % 3;
+    cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
+    let addresses: Vec<_> =
+        cluster.running().map(|(_, it)| SocketAddr::new(cluster.world.address(it.machine), PORT)).collect();
+    let _streams = cluster.world.block_on(cluster.world.add_node(), |io| async move {
+        let mut streams = Vec::new();
+        for address in addresses.repeat(100) {
+            streams.push(io.connect(address).await.expect("it listens"));
+        }
+        streams
+    });
+    cluster.wait_for("other leaders", ms(100), |it| it.has_replaced(id));
+    cluster.start(id);
+    cluster.wait_for("its return", ms(1_000), Cluster::is_whole);
+}
+
+#[test]
+fn a_blank_disk_has_no_vote() {
+    let mut cluster = Cluster::whole(1);
+    (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
+    for id in [0, 1] {
+        cluster.nodes[id].directory = "/blank".to_owned();
+    }
+    (0..3).for_each(|id| cluster.start(id));
+    cluster.run_for(ms(10_000));
+    assert_eq!((cluster.active(), cluster.nodes[0].member.image().offset), (None, -1));
+    // It was only not mounted.
+    cluster.world.crash(cluster.nodes[1].machine, CrashKind::Kill);
+    cluster.nodes[1].directory = "/a".to_owned();
+    cluster.start(1);
+    cluster.wait_for("a controller", ms(3_000), |it| it.active().is_some());
+}
+
+#[test]
+fn another_nodes_disk_is_refused() {
+    let mut cluster = Cluster::whole(1);
+    let (from, to) = (cluster.nodes[0].machine, cluster.nodes[1].machine);
+    cluster.world.crash(to, CrashKind::Kill);
+    for (path, _) in cluster.world.files(from) {
+        cluster.world.put_file(to, &path, &cluster.world.file_content(from, &path).expect("it is there"));
+    }
+    cluster.start(1);
+    cluster.wait_for("its end", ms(1_000), |it| it.nodes[1].error.borrow().is_some());
+    assert_eq!(cluster.nodes[1].error.take().as_deref(), Some("/a is that of node 0, and this is node 1"));
+}
+
+#[test]
+fn a_stranger_gets_nothing() {
+    let cluster = Cluster::whole(1);
+    let of_another_cluster = Sender { cluster_id: Uuid([7; 16]), node_id: 1, ..Sender::default() };
+    let (address, before) =
+        (SocketAddr::new(cluster.world.address(cluster.nodes[0].machine), PORT), cluster.nodes[0].member.image());
+    let stranger = cluster.world.add_node();
+    for said in [vec![vec![0; 100].into()], frame::encode(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
+        let answered = cluster.world.block_on(stranger, |io| async move {
+            let stream = io.connect(address).await.expect("it listens");
+            stream.write(said).await.expect("there is room for it");
+            stream.read(bytes::BytesMut::with_capacity(1)).await.0
+        });
+        assert_eq!(answered.unwrap_or(0), 0, "its connection is closed");
+    }
+    assert!(cluster.is_whole() && cluster.nodes[0].member.image() == before);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    let scenario = a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it;
+    crate::assert_found(&engine::planted::Bug::OF_QUORUM, seeds(20), live, &[("power loss", scenario)]);
+}

@@ -3,11 +3,13 @@
 //! When it is so, [`super::sessions`] says. Each partition's change is written out: no reader of the log derives it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::Context;
 use super::seats::{Change, is_pending};
 use crate::log::PartitionId;
 use crate::metadata::brokers::{Broker, Fence, Standing};
+use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
@@ -63,7 +65,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     }
     let is_intact = registered.is_some_and(|known| registration.succeeds(known)) || planted!(BlankDiskStays);
     let mut last_seats = 0;
-    let unseated = change_partitions(context, image, |partition, state, change| {
+    let unseated = change_partitions(context, image, image.topics.values(), |partition, state, change| {
         let is_lost =
             state.seats().any(|seat| seat == id) && (!is_intact || registration.unproved.contains(&partition));
         last_seats += usize::from(is_lost && state.seats().count() == 1);
@@ -99,7 +101,7 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
             || planted!(SettleWithoutEcho)
     };
     let mut pending = BTreeSet::new();
-    let changes = change_partitions(context, &image, |_, state, change| {
+    let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
         let fenced = || state.isr.iter().copied().filter(|member| image.is_fenced(*member));
         fenced().next()?;
         let is_witness = |member: &i32| {
@@ -125,7 +127,7 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
     let back: Vec<_> = brokers.difference(&pending).filter(is_due).map(|id| (*id, None)).collect();
     let image = set_fences(context, &back);
     let is_back = |member: &i32| back.contains(&(*member, None));
-    let changes = change_partitions(context, &image, |_, state, change| {
+    let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
         state.seats().find(is_back)?;
         let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_back(member));
         Some(member.into_iter().fold(change(), Change::settle))
@@ -159,14 +161,15 @@ async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> 
     pending
 }
 
-/// Goes through all partitions; gives the records of what `decide` changes. It is given what begins a change.
+/// Goes through the partitions of these topics of the image; gives the records of what `decide` changes. It is given what begins a change.
 pub(super) async fn change_partitions<'i>(
     context: &Context<'_>,
     image: &'i MetadataImage,
+    topics: impl IntoIterator<Item = &'i Arc<Topic>>,
     mut decide: impl FnMut(PartitionId, &'i PartitionState, &dyn Fn() -> Change<'i>) -> Option<Change<'i>>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
-    for topic in image.topics.values() {
+    for topic in topics {
         let (topic_id, min, before) = (topic.id, image.min_insync_replicas(topic), records.len());
         for (partition, state) in (0..).zip(&topic.partitions) {
             let change = decide(PartitionId { topic_id, partition }, state, &|| Change::of(image, state, min));

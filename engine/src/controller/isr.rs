@@ -59,24 +59,28 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
     Ok(state.expect("it has a new partition epoch"))
 }
 
-/// Whether the record may give a topic another `min.insync.replicas`.
-pub(super) fn sets_min(record: &MetadataRecord) -> bool {
-    matches!(
-        record,
-        MetadataRecord::TopicConfig { name, .. } | MetadataRecord::BrokerConfig { name, .. } if name == MIN_INSYNC_REPLICAS
-    )
-}
-
-/// The records that belong into one entry with those that have made `after`: with a lower minimum records are committed that the
-/// ELR lacks.
+/// The records that belong into one entry with those of the context, which have made `after`: with a lower `min.insync.replicas`
+/// records are committed that the ELR lacks.
 pub(super) async fn follow_min(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
-    let min_in = |image: &MetadataImage, id| image.topics.get(&id).map(|topic| image.min_insync_replicas(topic));
-    let mut known = None;
-    let records = change_partitions(context, after, |id, state, change| {
-        known.take_if(|(topic_id, _, _)| *topic_id != id.topic_id);
-        let (_, old, new) =
-            *known.get_or_insert_with(|| (id.topic_id, min_in(context.image, id.topic_id), min_in(after, id.topic_id)));
-        (state.effective_min_isr(old?) != state.effective_min_isr(new?)).then(|| change().with_new_partition_epoch())
-    });
-    records.await
+    let mut topics = BTreeSet::new();
+    for record in &context.records {
+        match record {
+            MetadataRecord::TopicConfig { topic_id, name, .. } if name == MIN_INSYNC_REPLICAS => {
+                topics.insert(*topic_id);
+            }
+            MetadataRecord::BrokerConfig { name, .. } if name == MIN_INSYNC_REPLICAS => {
+                topics.extend(after.topics.keys())
+            }
+            _ => {}
+        }
+    }
+    let mut records = Vec::new();
+    for (old, topic) in topics.iter().filter_map(|id| context.image.topics.get(id).zip(after.topics.get(id))) {
+        let (old, new) = (context.image.min_insync_replicas(old), after.min_insync_replicas(topic));
+        let changes = change_partitions(context, after, [topic], |_, state, change| {
+            (state.effective_min_isr(old) != state.effective_min_isr(new)).then(|| change().with_new_partition_epoch())
+        });
+        records.extend(changes.await);
+    }
+    records
 }

@@ -149,12 +149,10 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
-        let mut after = self.with(&context.records);
-        if context.records.iter().any(isr::sets_min) {
-            let following = isr::follow_min(&context, &after.image).await;
-            after = after.with(&following);
-            context.records.extend(following);
-        }
+        let after = self.with(&context.records);
+        let following = isr::follow_min(&context, &after.image).await;
+        let after = after.with(&following);
+        context.records.extend(following);
         let records = context.records;
         match self.has_memory_for(&after) || makes_internal(&records) {
             true => Decision { records, reply, after },

@@ -67,7 +67,11 @@ pub(super) fn of_durable_write(error: io::Error) -> io::Error {
 }
 
 /// Does `work` again as long as it only lacks something. For what may be done twice, and nothing can go on without.
-pub(crate) async fn despite_lacks<T>(io: &Io, what: &str, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) async fn despite_lacks<T>(
+    io: &Io,
+    what: &str,
+    mut work: impl AsyncFnMut() -> io::Result<T>,
+) -> io::Result<T> {
     for tries in 0u64.. {
         match work().await {
             Err(error) if DiskFault::lack(&error).is_some() => {

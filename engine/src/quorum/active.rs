@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::MAX_REQUESTS_PER_COMMIT;
 use super::raft_log::ENTRY_BYTES;
+use super::{MAX_REQUESTS_PER_COMMIT, too_many_changes};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
@@ -90,8 +90,8 @@ impl Active {
             }
         }
         let applied = self.image().offset;
-        if self.proposed.is_none_or(|index| index as i64 <= applied) || planted!(RepliesBeforeCommit) {
-            self.proposed.take_if(|index| *index as i64 <= applied);
+        self.proposed.take_if(|index| *index as i64 <= applied);
+        if self.proposed.is_none() || planted!(RepliesBeforeCommit) {
             self.waiting.drain(..).for_each(|((_, to), reply)| to.send(reply));
         }
     }
@@ -151,10 +151,7 @@ impl Active {
         let Decision { records, reply, after } = draft.controller.handle(request, &mut || io.random_u64(), &pace).await;
         let bytes = encode_all(&records);
         if bytes.len() > ENTRY_BYTES {
-            return Some(
-                request
-                    .refused(&Refusal::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.")),
-            );
+            return Some(request.refused(&too_many_changes()));
         }
         (draft.data.len() + bytes.len() <= ENTRY_BYTES).then(|| {
             draft.data.extend_from_slice(&bytes);

@@ -170,8 +170,7 @@ impl Quorum {
                 draft.controller.handle(request, &mut || io.random_u64(), &pace).await;
             let bytes = records::encode_all(&records);
             if bytes.len() > MAX_BATCH_BYTES {
-                let why = Refusal::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.");
-                decided.push((request.refused(&why), requests.next(), false));
+                decided.push((request.refused(&too_many_changes()), requests.next(), false));
                 continue;
             }
             if draft.payload.len() + bytes.len() > MAX_BATCH_BYTES || decided.len() == MAX_REQUESTS_PER_COMMIT {
@@ -225,6 +224,11 @@ impl Quorum {
             tracing::warn!("the metadata log could not be compacted: {error}");
         }
     }
+}
+
+/// Of a request whose records do not fit into one append.
+fn too_many_changes() -> Refusal {
+    Refusal::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.")
 }
 
 /// A disk that is full may have room later; anything else ends this broker's part.

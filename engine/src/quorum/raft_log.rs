@@ -6,7 +6,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -14,15 +13,13 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::founding::{Founding, Identity};
 use crate::io::Io;
-use crate::io::fault::DiskFault;
+use crate::io::fault::despite_lacks;
 use crate::link::field::{Encoder, Field, variants};
 use crate::log::metadata_log::{MAX_BATCH_BYTES, MetadataLog};
 use crate::protocol::Uuid;
 
 /// The most that an entry holds, in bytes.
 pub(super) const ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
-/// How often a disk that is full is tried again.
-const ROOM_PAUSE: Duration = Duration::from_millis(100);
 
 /// One thing that is kept.
 #[derive(Debug, Clone, PartialEq)]
@@ -160,18 +157,8 @@ impl RaftLog {
     }
 
     async fn append(&mut self, count: u32, payload: Bytes) -> io::Result<()> {
-        let mut has_warned = false;
-        loop {
-            match self.files.append(0, count, payload.clone()).await {
-                Err(error) if DiskFault::lack(&error).is_some() && !self.files.has_failed() => {
-                    if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!("this voter takes no part until its log can be written: {error}");
-                    }
-                    self.io.sleep(ROOM_PAUSE).await;
-                }
-                result => return result.map(drop),
-            }
-        }
+        let append = async || self.files.append(0, count, payload.clone()).await;
+        despite_lacks(&self.io, "this voter, which cannot write its log,", append).await.map(drop)
     }
 }
 

@@ -14,10 +14,15 @@ mod replication;
 
 use std::ops::Range;
 use std::panic::catch_unwind;
+use std::time::Duration;
 
 use bytes::Bytes;
 use engine::link::field::Field;
 use engine::link::frame::{self, Header, Sender};
+
+fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
 
 /// So many from 0 on, unless the environment says otherwise.
 fn seeds(count: u64) -> Range<u64> {

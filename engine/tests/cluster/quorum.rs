@@ -18,13 +18,9 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
 
 use crate::chance::Chance;
-use crate::{failing, seeds};
+use crate::{failing, ms, seeds};
 
 const PORT: u16 = 9093;
-
-fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
 
 struct Node {
     machine: NodeId,

@@ -39,6 +39,7 @@ mod configs;
 mod heal;
 mod properties;
 mod spec;
+mod symmetry;
 
 use std::time::Instant;
 

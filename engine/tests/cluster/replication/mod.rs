@@ -19,6 +19,7 @@ use engine::log::PartitionId;
 use engine::metadata::MetadataImage;
 use engine::metadata::partitions::PartitionState;
 
+use crate::ms;
 use broker::Broker;
 use judge::Judge;
 use net::{CONTROLLER, Net};
@@ -26,10 +27,6 @@ use quorum::Quorum;
 
 const TOPIC: &str = "t";
 const TICK: Duration = Duration::from_millis(5);
-
-fn ms(milliseconds: u64) -> Duration {
-    Duration::from_millis(milliseconds)
-}
 
 /// The one topic's partitions in an image.
 fn partitions(image: &MetadataImage) -> impl Iterator<Item = (PartitionId, &PartitionState)> {

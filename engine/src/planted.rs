@@ -10,6 +10,14 @@ use std::cell::Cell;
 pub enum Bug {
     /// A group counts as durable when its write was submitted.
     AcknowledgeBeforeFlush,
+    /// A follower goes on over a range from which the leader has removed tombstones (K4).
+    CatchUpPastTombstones,
+    /// A follower takes batches before the bounds that come with them are durable (K5, K7).
+    BoundsNotCheckpointed,
+    /// acks=all is answered when the leader has the batch.
+    AcknowledgesAlone,
+    /// A request that is sent to the controller again is decided again.
+    AskedTwice,
     /// A group is written without its flush.
     WriteWithoutFlush,
     /// A group counts as durable although one before it is not.
@@ -270,7 +278,11 @@ pub enum Bug {
 
 impl Bug {
     /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
-    pub const OF_QUORUM: [Bug; 3] = [Bug::AcknowledgesEntryEarly, Bug::DecidesBeforeOwnEntry, Bug::RepliesBeforeCommit];
+    pub const OF_QUORUM: [Bug; 4] =
+        [Bug::AskedTwice, Bug::AcknowledgesEntryEarly, Bug::DecidesBeforeOwnEntry, Bug::RepliesBeforeCommit];
+
+    /// Errors of a cluster's brokers: the simulation of `server` plants them.
+    pub const OF_CLUSTERS: [Bug; 3] = [Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones, Bug::BoundsNotCheckpointed];
 
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
     pub const OF_REPLICATION: [Bug; 31] = [

@@ -237,6 +237,33 @@ pub struct HousekeepingStats {
     pub checkpoints: Histogram,
 }
 
+/// Replicas, and the cluster as this node sees it.
+#[derive(Debug, Default)]
+pub struct ReplicationStats {
+    /// How often a partition has got this broker for its leader.
+    pub leader_changes: Counter,
+    /// Followers that its leaders have lost from their ISR, and got into it.
+    pub isr_shrinks: Counter,
+    /// See [`ReplicationStats::isr_shrinks`].
+    pub isr_expands: Counter,
+    /// Bytes of batches that were sent to followers.
+    pub sent_bytes: Counter,
+    /// And that have come from leaders.
+    pub received_bytes: Counter,
+    /// Partitions that it leads with a replica outside of the ISR, of those that no reassignment is adding.
+    pub under_replicated: Gauge,
+    /// Those of them that commit nothing.
+    pub under_min_isr: Gauge,
+    /// Partitions of the cluster that nobody leads.
+    pub offline: Gauge,
+    /// Brokers of the cluster that are fenced.
+    pub fenced_brokers: Gauge,
+    /// The offset of the metadata that clients see.
+    pub metadata_offset: Gauge,
+    /// 1 while this node is the active controller.
+    pub is_controller: Gauge,
+}
+
 /// The connections of a core.
 #[derive(Debug, Default)]
 pub struct ConnectionStats {
@@ -272,6 +299,8 @@ pub struct CoreStats {
     pub journal: JournalStats,
     /// Drains, checkpoints, evictions.
     pub housekeeping: HousekeepingStats,
+    /// Replicas, in a cluster.
+    pub replication: ReplicationStats,
     /// Connections.
     pub connections: ConnectionStats,
     /// Requests that wait at the core's shard: for stable storage, or for news.
@@ -295,6 +324,7 @@ impl Default for CoreStats {
             produce_errors: Errors::default(),
             journal: JournalStats::default(),
             housekeeping: HousekeepingStats::default(),
+            replication: ReplicationStats::default(),
             connections: ConnectionStats::default(),
             waiting: Gauge::default(),
             accounts: Default::default(),

@@ -180,8 +180,13 @@ impl Broker {
         most.min(self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores)))
     }
 
-    /// Where clients reach the broker of that id, if there is such a one.
+    /// Where clients reach the broker of that id, if it counts as alive.
     pub fn endpoint(image: &MetadataImage, id: i32) -> Option<&Endpoint> {
+        Broker::last_endpoint(image, id).filter(|_| !image.is_fenced(id))
+    }
+
+    /// Where they did when it last registered.
+    pub fn last_endpoint(image: &MetadataImage, id: i32) -> Option<&Endpoint> {
         image.brokers.get(&id)?.endpoints.iter().find(|endpoint| endpoint.listener == LISTENER)
     }
 

@@ -11,8 +11,11 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Parser, Subcommand};
 
 use engine::limits::{LEAST_MEMORY_PER_CORE, OWN_DESCRIPTORS};
-use engine::node::MaxDisk;
+use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine::node::{ClusterConfig, MaxDisk};
+use engine::replication::Patience;
 
+use crate::broker::LISTENER;
 use crate::cores::parse_cores;
 use crate::look::{Look, shown};
 
@@ -23,6 +26,8 @@ Examples:
   corelog --data-dir /disk1/corelog --data-dir /disk2/corelog
   corelog --listen 0.0.0.0:9092 --advertise broker1.example.org:9092 --insecure
   corelog --set num.partitions=8 --set auto.create.topics.enable=false
+  corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen a:9092 --insecure
+                                              one of three nodes that found a cluster
 
 Any Kafka client finds it at the address of --listen:
   kafka-console-producer.sh --bootstrap-server 127.0.0.1:9092 --topic greetings";
@@ -70,6 +75,22 @@ pub struct Serve {
     /// This broker's id [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<i32>,
+    /// The nodes that found a cluster and keep its metadata, the same on all, such as 1@a:9093,2@b:9093,3@c:9093. A node that is not
+    /// among them joins as a broker [default: none, this broker is alone]
+    #[arg(long, value_name = "ID@HOST:PORT,...")]
+    controllers: Option<String>,
+    /// Address to listen on for other nodes [default: this node's in --controllers]
+    #[arg(long, value_name = "HOST:PORT")]
+    cluster_listen: Option<String>,
+    /// Address that other nodes are told to connect to [default: this node's in --controllers, or that of --cluster-listen]
+    #[arg(long, value_name = "HOST:PORT")]
+    cluster_advertise: Option<String>,
+    /// What this node is: broker, controller, or broker,controller [default: a broker, and a controller if it is in --controllers]
+    #[arg(long, value_name = "LIST")]
+    roles: Option<String>,
+    /// Where this broker stands: the replicas of a partition are placed in different racks
+    #[arg(long, value_name = "NAME")]
+    rack: Option<String>,
     /// Processors to run on, one shard on each, such as 0-3,6 [default: all that this process may use]
     #[arg(long, value_name = "LIST")]
     cores: Option<String>,
@@ -104,7 +125,8 @@ pub struct Serve {
     /// Listen beyond this machine without encryption and authentication
     #[arg(long)]
     insecure: bool,
-    /// Take writes again on partitions whose last acknowledged records the disk has destroyed
+    /// Take writes again on partitions whose last acknowledged records the disk has destroyed; in a cluster also: join with a blank
+    /// disk although the old one was the last to have all records of a partition
     #[arg(long)]
     accept_loss: bool,
 }
@@ -122,6 +144,10 @@ pub struct Settings {
     pub advertise: (String, u16),
     /// This broker's id.
     pub node_id: i32,
+    /// `None` for a broker that is alone.
+    pub cluster: Option<ClusterConfig>,
+    /// Whether it serves clients; if not, it is a controller only.
+    pub is_broker: bool,
     /// Processors for the shards, if named.
     pub cores: Option<Vec<usize>>,
     /// Processors for the metadata, if named.
@@ -171,6 +197,10 @@ impl Settings {
             ("log.dirs", shown(&self.data_dirs)),
         ];
         let mut configs = self.broker_configs.clone();
+        if self.cluster.is_some() {
+            let lag_ms = Patience::default().lag.as_millis().to_string();
+            configs.entry("replica.lag.time.max.ms".to_owned()).or_insert(lag_ms);
+        }
         configs.extend(of_flags.map(|(name, value)| (name.to_owned(), value)));
         configs
     }
@@ -229,12 +259,12 @@ impl Serve {
         }
         self.take_kafkas_names(&mut broker_configs)?;
         let listen = resolve(self.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
-        if !listen.ip().is_loopback() && !self.insecure {
-            return Err(format!(
-                "Listening on {listen} would let anyone who reaches this machine read and write everything: there is \
-                 no encryption or authentication on it. Listen on 127.0.0.1, or accept that with --insecure."
-            ));
+        self.check_exposure(listen)?;
+        if let Some(rack) = self.rack.take() {
+            broker_configs.insert("broker.rack".to_owned(), rack);
         }
+        let advertise = advertised("--advertise", self.advertise.as_deref(), listen)?;
+        let (cluster, is_broker) = self.cluster(listen, &advertise)?;
         let metrics = match self.metrics.as_deref() {
             Some("off") => None,
             given => Some(MetricsAddress {
@@ -249,7 +279,9 @@ impl Serve {
             text.as_deref().map(|text| parse_cores(text).map_err(|why| format!("--{flag}: {why}."))).transpose()
         };
         Ok(Settings {
-            advertise: advertised(self.advertise.as_deref(), listen)?,
+            advertise,
+            cluster,
+            is_broker,
             listen,
             node_id: self.node_id.unwrap_or(1),
             cores: cores("cores", &self.cores)?,
@@ -270,6 +302,55 @@ impl Serve {
         })
     }
 
+    fn check_exposure(&self, listen: SocketAddr) -> Result<(), String> {
+        if listen.ip().is_loopback() || self.insecure {
+            return Ok(());
+        }
+        Err(format!(
+            "Listening on {listen} would let anyone who reaches this machine read and write everything: there is \
+             no encryption or authentication on it. Listen on 127.0.0.1, or accept that with --insecure."
+        ))
+    }
+
+    /// How the node is part of a cluster, if it is; and whether it is a broker.
+    fn cluster(
+        &self,
+        for_clients: SocketAddr,
+        advertise: &(String, u16),
+    ) -> Result<(Option<ClusterConfig>, bool), String> {
+        let (node_id, roles) = (self.node_id.unwrap_or(1), self.roles.as_deref().map(parse_roles).transpose()?);
+        let is_broker = roles.is_none_or(|(is_broker, _)| is_broker);
+        let Some(list) = &self.controllers else {
+            if self.cluster_listen.is_some() || self.cluster_advertise.is_some() || !is_broker {
+                return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
+            }
+            return Ok((None, true));
+        };
+        let controllers = parse_controllers(list)?;
+        let listed = controllers.get(&node_id).map(String::as_str);
+        if listed.is_some() && roles.is_some_and(|(_, is_controller)| !is_controller) {
+            return Err(format!(
+                "Node {node_id} is in --controllers; add controller to --roles, or give it another --node-id."
+            ));
+        }
+        let listen = resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
+            format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
+        })?)?;
+        self.check_exposure(listen)?;
+        if listen.port() == 0 || advertise.1 == 0 {
+            return Err(
+                "A node of a cluster tells its ports before it listens on them; name them, and not 0.".to_owned()
+            );
+        }
+        if is_broker && listen == for_clients {
+            return Err(format!("Clients and other nodes both are to come to {listen}; give --listen another port."));
+        }
+        let for_nodes = advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?;
+        let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
+        let endpoints = vec![endpoint(LISTENER, advertise.clone()), endpoint(CLUSTER_LISTENER, for_nodes)];
+        Ok((Some(ClusterConfig { controllers, listen, endpoints }), is_broker))
+    }
+
     /// Takes the flags that stand in the file, where the command line has none.
     fn take_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
@@ -284,6 +365,11 @@ impl Serve {
         }
         fill(&mut self.listen, take("listen"));
         fill(&mut self.advertise, take("advertise"));
+        fill(&mut self.controllers, take("controllers"));
+        fill(&mut self.cluster_listen, take("cluster-listen"));
+        fill(&mut self.cluster_advertise, take("cluster-advertise"));
+        fill(&mut self.roles, take("roles"));
+        fill(&mut self.rack, take("rack"));
         fill(&mut self.cores, take("cores"));
         fill(&mut self.metadata_cores, take("metadata-cores"));
         fill(&mut self.memory, take("memory"));
@@ -312,6 +398,8 @@ impl Serve {
         let flags = [
             ("listeners", "listen"),
             ("advertised.listeners", "advertise"),
+            ("controller.quorum.voters", "controllers"),
+            ("controller.quorum.bootstrap.servers", "controllers"),
             ("log.dir", "data-dir"),
             ("log.dirs", "data-dir"),
         ];
@@ -373,23 +461,50 @@ fn resolve(address: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// What clients are told: every client connects to this address after the first one.
-fn advertised(flag: Option<&str>, listen: SocketAddr) -> Result<(String, u16), String> {
-    let (host, port) = match flag {
-        Some(address) => {
-            let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-            let parts = parts.filter(|(host, port): &(&str, u16)| !host.is_empty() && *port > 0);
-            let (host, port) = parts.ok_or_else(|| {
-                format!("--advertise {address} is not HOST:PORT, for example broker1.example.org:9092.")
-            })?;
-            (host.trim_start_matches('[').trim_end_matches(']').to_owned(), port)
+/// Reads `--roles`: whether it is a broker, and whether a controller.
+fn parse_roles(text: &str) -> Result<(bool, bool), String> {
+    let roles: Vec<&str> = text.split(',').map(str::trim).collect();
+    match roles.iter().all(|role| ["broker", "controller"].contains(role)) {
+        true => Ok((roles.contains(&"broker"), roles.contains(&"controller"))),
+        false => Err(format!("--roles {text} is none of broker, controller and broker,controller.")),
+    }
+}
+
+/// Reads `--controllers`. Names are looked up when they are needed: the other nodes may not have theirs yet.
+fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
+    let mut controllers = BTreeMap::new();
+    for item in text.split(',').map(str::trim) {
+        let parts = item
+            .split_once('@')
+            .and_then(|(id, address)| Some((id.parse().ok()?, host_and_port(address).map(|_| address)?)));
+        let (id, address): (i32, _) = parts.filter(|(id, _)| *id >= 0).ok_or_else(|| {
+            format!("\"{item}\" in --controllers is not ID@HOST:PORT, for example 1@node1.example.org:9093.")
+        })?;
+        if controllers.values().any(|other| other == address) || controllers.insert(id, address.to_owned()).is_some() {
+            return Err(format!("The id or the address of {item} is twice in --controllers; give each node its own."));
         }
+    }
+    Ok(controllers)
+}
+
+/// Reads `HOST:PORT`.
+pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    let (host, port) = (host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?);
+    (!host.is_empty() && port > 0).then(|| (host.to_owned(), port))
+}
+
+/// What others are told by the flag of that name: they connect to this address after the first one.
+fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> Result<(String, u16), String> {
+    let (host, port) = match flag {
+        Some(address) => host_and_port(address)
+            .ok_or_else(|| format!("{name} {address} is not HOST:PORT, for example broker1.example.org:9092."))?,
         None => (listen.ip().to_string(), listen.port()),
     };
     if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
             "{host} stands for every address of this machine, and clients cannot connect to that: name the one they \
-             shall use with --advertise HOST:PORT."
+             shall use with {name} HOST:PORT."
         ));
     }
     Ok((host, port))

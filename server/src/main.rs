@@ -54,6 +54,14 @@ fn run(settings: &Settings) -> Result<(), String> {
     let plan = CorePlan::new(&available, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
     let config = broker_config(settings, &plan)?;
     allocator::bound(config.node.memory_bytes);
+    if !settings.is_broker {
+        let specs = vec![CoreSpec::new("metadata", Some(plan.metadata), settings.spin)];
+        let run = move |io| {
+            let config = config.clone();
+            async move { end(run::run_controller(io, &config.node).await) }
+        };
+        return uring::run(specs, run).map_err(|error| sentence(&error.to_string()));
+    }
     if let Some(listener) = metrics::listen(settings.metrics)? {
         metrics::serve(listener, config.clone(), &plan)
             .map_err(|error| format!("There is no thread for metrics: {error}."))?;
@@ -88,6 +96,7 @@ fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfi
         snapshot_after_bytes: None,
         descriptors,
         max_disk: settings.max_disk,
+        cluster: settings.cluster.clone(),
     };
     let (advertised_host, advertised_port) = settings.advertise.clone();
     Ok(Arc::new(BrokerConfig {
@@ -126,21 +135,23 @@ impl Node {
                 self.plan
             );
         };
-        let outcome = run::run_core(io, mailbox, self.config.clone(), ready).await;
-        match outcome {
-            // The other cores have nothing left to do: all is on stable storage.
-            Ok(()) => {
-                logging::finish(None);
-                std::process::exit(0)
-            }
-            Err(error) => {
-                // All cores learn of it, and one tells: the first, as the process ends with it.
-                SAID.call_once(|| {
-                    logging::finish(Some(&sentence(&error.to_string())));
-                    std::process::exit(1)
-                });
-            }
+        end(run::run_core(io, mailbox, self.config.clone(), ready).await);
+    }
+}
+
+/// Ends the process with the first core that has ended.
+fn end(outcome: Result<(), run::Failure>) {
+    match outcome {
+        // The other cores have nothing left to do: all is on stable storage.
+        Ok(()) => {
+            logging::finish(None);
+            std::process::exit(0)
         }
+        // All cores learn of it, and one tells: the first, as the process ends with it.
+        Err(error) => SAID.call_once(|| {
+            logging::finish(Some(&sentence(&error.to_string())));
+            std::process::exit(1)
+        }),
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io};
 use engine::metadata::brokers::Endpoint;
-use engine::node::{Core, Message};
+use engine::node::{Core, Message, NodeConfig};
 use futures_lite::future;
 
 use crate::broker::{Broker, BrokerConfig, LISTENER, Shared};
@@ -30,6 +30,9 @@ pub enum Failure {
     /// The metadata does not take the broker.
     #[error("this broker cannot be registered: {0}")]
     Register(String),
+    /// It cannot be part of its cluster any more.
+    #[error("{0}")]
+    Expelled(String),
     /// It has stopped, but not cleanly: the reason has been told. What was acknowledged is on stable storage.
     #[error("stopped, but not cleanly: some records are in the journal alone, and the next start replays it")]
     Stop,
@@ -50,8 +53,33 @@ pub async fn run_core(
     config: Arc<BrokerConfig>,
     ready: impl FnOnce(&str, SocketAddr),
 ) -> Result<(), Failure> {
-    let core = start_core(io, mailbox, &config).await?;
-    run_started(core, config, ready).await
+    // A node of a cluster may wait for the others for ever. A start can be cut off at any point.
+    let called_off = async {
+        match config.node.cluster.is_some() && io.core() == 0 {
+            true => io.terminated().await,
+            false => future::pending().await,
+        }
+        tracing::info!("stopped before it had started");
+        Ok(None)
+    };
+    match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, called_off).await? {
+        Some(core) => run_started(core, config, ready).await,
+        None => Ok(()),
+    }
+}
+
+/// Runs a node that is a controller and no broker, on its one core, until SIGTERM or SIGINT.
+///
+/// # Errors
+/// The sentence that says why it cannot start or go on.
+pub async fn run_controller(io: Io, config: &NodeConfig) -> Result<(), Failure> {
+    let stopped = async {
+        io.terminated().await;
+        tracing::info!("stopped");
+        Ok(())
+    };
+    future::or(stopped, async { Err(engine::node::run_controller(io.clone(), config, Rc::default()).await.into()) })
+        .await
 }
 
 /// The first half of [`run_core`]: until the engine has started on all cores.
@@ -80,7 +108,8 @@ pub async fn run_started(
         }
         Ok(())
     };
-    future::or(work, async { Err(Failure::Disk(core.failed().await)) }).await
+    let expelled = async { Err(Failure::Expelled(core.expelled().await)) };
+    future::or(work, future::or(async { Err(Failure::Disk(core.failed().await)) }, expelled)).await
 }
 
 /// Serves connections on a shard's core until the node has stopped.
@@ -105,12 +134,22 @@ async fn serve(
     }
     let listener = listener::listen(&broker).await.map_err(Failure::Listen)?;
     let address = listener.local_address();
-    register(&broker, address.port()).await?;
-    broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), listener));
-    shared.listening.store(true, Ordering::Relaxed);
-    ready(&broker.image().cluster_id, address);
-    broker.io().terminated().await;
+    let serve = async {
+        register(&broker, address.port()).await?;
+        broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), listener));
+        shared.listening.store(true, Ordering::Relaxed);
+        ready(&broker.image().cluster_id, address);
+        future::pending::<Result<(), Failure>>().await
+    };
+    let terminated = async {
+        broker.io().terminated().await;
+        Ok(())
+    };
+    future::or(serve, terminated).await?;
     tracing::info!("stopping");
+    if broker.image().broker_values(broker.settings()).boolean("controlled.shutdown.enable") {
+        broker.core.give_up_leadership().await;
+    }
     shared.stopping.store(true, Ordering::Relaxed);
     close(&broker, &connections);
     let is_clean = broker.core.stop().await;

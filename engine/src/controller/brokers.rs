@@ -24,10 +24,29 @@ pub struct Registration {
     pub broker: Broker,
     /// Each data directory's id, with the incarnations that it knows to have used it: the last one that was registered, and all since.
     pub directories: BTreeMap<Uuid, Vec<Uuid>>,
-    /// Partitions of which it may have lost the end.
-    pub unproved: BTreeSet<PartitionId>,
+    /// What its start has found wrong with its logs.
+    pub doubts: Doubts,
     /// Whether an operator has said that its disk is gone for good. Else it may only not be mounted.
     pub is_disk_replaced: bool,
+}
+
+/// What a start has found wrong with a broker's logs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Doubts {
+    /// Partitions of which it may have lost the end.
+    pub unproved: BTreeSet<PartitionId>,
+    /// If it may have lost partitions without a trace: the only ones that it knows to have.
+    pub only_known: Option<BTreeSet<PartitionId>>,
+    /// Partitions of which the journal has lost some records, and with them which epochs wrote these. It gives up its seat to have them
+    /// anew, unless that is the last one.
+    pub holed: BTreeSet<PartitionId>,
+}
+
+impl Doubts {
+    fn cost_seat(&self, id: PartitionId, is_last: bool) -> bool {
+        let is_unknown = self.only_known.as_ref().is_some_and(|known| !known.contains(&id));
+        is_unknown || self.unproved.contains(&id) || (self.holed.contains(&id) && !is_last)
+    }
 }
 
 impl Registration {
@@ -66,16 +85,17 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     let is_intact = registered.is_some_and(|known| registration.succeeds(known)) || planted!(BlankDiskStays);
     let mut last_seats = 0;
     let unseated = change_partitions(context, image, image.topics.values(), |partition, state, change| {
+        let is_last = state.seats().count() == 1;
         let is_lost =
-            state.seats().any(|seat| seat == id) && (!is_intact || registration.unproved.contains(&partition));
-        last_seats += usize::from(is_lost && state.seats().count() == 1);
+            state.seats().any(|seat| seat == id) && (!is_intact || registration.doubts.cost_seat(partition, is_last));
+        last_seats += usize::from(is_lost && is_last);
         is_lost.then(|| change().unseat(id))
     });
     let unseated = unseated.await;
     if last_seats > 0 && !is_intact && !registration.is_disk_replaced {
         let why = format!(
             "Broker {id} has a blank or older data directory, and was the last one with all records of {last_seats} \
-             partition(s). Give it its own directory back, or say that this is lost."
+             partition(s). Give it its own directory back, or start it with --accept-loss if this is lost."
         );
         return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
     }
@@ -89,6 +109,38 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     context.records.push(MetadataRecord::RegisterBroker(broker));
     context.records.extend(unseated);
     Ok(image.offset + 1)
+}
+
+/// Forgets a broker that is gone for good.
+pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), Refusal> {
+    let image = context.image;
+    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+    if !image.brokers.contains_key(&id) {
+        let why = format!("Broker ID {id} is not currently registered");
+        return Err(Refusal::new(ErrorCode::BrokerIdNotRegistered, why));
+    }
+    if image.brokers.len() == 1 {
+        return invalid("The only broker of the cluster cannot be unregistered.".to_owned());
+    }
+    if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
+        return invalid(format!("Broker {id} still counts as alive. Stop it first."));
+    }
+    let mut last_seats = 0;
+    let unseated = change_partitions(context, image, image.topics.values(), |_, state, change| {
+        state.seats().find(|seat| *seat == id)?;
+        last_seats += usize::from(state.seats().count() == 1);
+        Some(change().unseat(id))
+    });
+    let unseated = unseated.await;
+    if last_seats > 0 {
+        return invalid(format!(
+            "Broker {id} is the last one with all records of {last_seats} partition(s). Start it again, or have other leaders \
+             elected uncleanly, or delete their topics."
+        ));
+    }
+    context.records.extend(unseated);
+    context.records.push(MetadataRecord::UnregisterBroker { id });
+    Ok(())
 }
 
 /// Fences brokers, and takes the fenced out of each ISR of which a member has outlived them. Gives those that are left pending.

@@ -1,13 +1,32 @@
-//! Leader elections and reassignments that clients ask for.
+//! Leader elections and reassignments: those that clients ask for, and those that the controller sees to by itself.
 //!
-//! A reassignment is only checked: one to the one broker that there is so far is complete at once. Messages have the words of
-//! Kafka's `ReplicationControlManager`.
+//! Messages have the words of Kafka's `ReplicationControlManager`.
 
+use std::collections::BTreeSet;
+
+use super::Context;
+use super::brokers::change_partitions;
+use super::placement;
 use super::request::shown;
 use super::seats::Change;
+use crate::coordinator::Kind;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal};
+
+/// So many partitions go back to their preferred leaders at once.
+const PREFERRED_AT_ONCE: usize = 1_000;
+
+/// Where a partition is to be.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reassignment {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The brokers, the preferred leader first; `None` takes back the reassignment that is under way.
+    pub replicas: Option<Vec<i32>>,
+}
 
 /// Which replica shall lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +45,69 @@ impl ElectionType {
             1 => Some(ElectionType::Unclean),
             _ => None,
         }
+    }
+}
+
+/// Decides changes of partitions one after another. A partition that is named twice is changed once.
+pub(super) async fn change_each<T>(
+    context: &mut Context<'_>,
+    wishes: &[T],
+    decide: impl Fn(&MetadataImage, &T) -> Result<Option<MetadataRecord>, Refusal>,
+) -> Vec<Result<(), Refusal>> {
+    let (mut changed, mut results) = (BTreeSet::new(), Vec::with_capacity(wishes.len()));
+    for wish in wishes {
+        context.pace.spend(1).await;
+        results.push(decide(context.image, wish).and_then(|record| {
+            if let Some(MetadataRecord::Partition { topic_id, partition, .. }) = &record
+                && !changed.insert((*topic_id, *partition))
+            {
+                return Err(Refusal::new(ErrorCode::InvalidRequest, "The partition is named more than once."));
+            }
+            context.records.extend(record);
+            Ok(())
+        }));
+    }
+    results
+}
+
+/// Gives partitions back to their preferred leaders, where these are in sync (`auto.leader.rebalance.enable`).
+pub(super) async fn rebalance(context: &mut Context<'_>) {
+    let (image, mut left) = (context.image, PREFERRED_AT_ONCE);
+    let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
+        let preferred = state.replicas[0];
+        let is_due = state.leader != preferred && state.isr.contains(&preferred) && !image.is_fenced(preferred);
+        left = left.checked_sub(1).filter(|_| is_due)?;
+        Some(change().led_by(preferred))
+    });
+    let changes = changes.await;
+    context.records.extend(changes);
+}
+
+/// Elects uncleanly where a topic allows that and nobody leads (R22), and gives internal topics that were made with fewer brokers the
+/// replicas that they are to have.
+pub(super) async fn tend(context: &mut Context<'_>) {
+    let (image, settings) = (context.image, context.settings);
+    let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
+    for topic in image.topics.values() {
+        context.pace.spend(1).await;
+        let allows_unclean = image.allows_unclean_election(topic, settings);
+        let kind = Kind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
+        let factor = kind.map_or(0, |kind| placement::internal_factor(image, settings, kind));
+        if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
+            continue;
+        }
+        let changes = change_partitions(context, image, [topic], |id, state, change| {
+            if state.leader == NO_LEADER {
+                let replica = state.replicas.iter().find(|replica| allows_unclean && unfenced.contains(replica))?;
+                return Some(change().led_uncleanly_by(*replica));
+            }
+            let lacking = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
+            let others = placement::round(&unfenced, id.partition as usize).filter(|id| !state.replicas.contains(id));
+            let target: Vec<i32> = state.replicas.iter().copied().chain(others.take(lacking)).collect();
+            Some(change().reassigned_to(&target))
+        });
+        let changes = changes.await;
+        context.records.extend(changes);
     }
 }
 
@@ -61,34 +143,44 @@ pub fn elect(
     Ok(MetadataRecord::Partition { topic_id: known.id, partition, state })
 }
 
-/// Moves a partition to `replicas`, or with `None` takes a move back. `brokers` are those that there are.
+/// The record that begins a reassignment or takes it back; `None` if all is as wished.
 ///
 /// # Errors
 /// Why not.
-pub fn reassign(
+pub(super) fn reassign(
     image: &MetadataImage,
-    brokers: &[i32],
-    topic: &str,
-    partition: i32,
-    replicas: Option<&[i32]>,
+    wish: &Reassignment,
     may_change_factor: bool,
-) -> Result<(), Refusal> {
+) -> Result<Option<MetadataRecord>, Refusal> {
+    let Reassignment { topic, partition, replicas } = wish;
     let unknown = |what: String| Refusal::new(ErrorCode::UnknownTopicOrPartition, what);
-    if image.topic(topic).is_none() {
-        return Err(unknown(format!("Unable to find a topic named {}.", shown(topic))));
-    }
-    let state = state_of(image, topic, partition)
+    let known = image.topic(topic).ok_or_else(|| unknown(format!("Unable to find a topic named {}.", shown(topic))))?;
+    let state = state_of(image, topic, *partition)
         .ok_or_else(|| unknown(format!("Unable to find partition {topic}:{partition}.")))?;
-    let Some(replicas) = replicas else { return Err(Refusal::plain(ErrorCode::NoReassignmentInProgress)) };
-    check_replicas(brokers, replicas)?;
-    if !may_change_factor && replicas.len() != state.replicas.len() {
-        let why = format!("The replication factor is changed from {} to {}", state.replicas.len(), replicas.len());
-        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
-    }
-    Ok(())
+    let change = Change::of(image, state, image.min_insync_replicas(known));
+    let change = match replicas {
+        None if !state.is_being_reassigned() => return Err(Refusal::plain(ErrorCode::NoReassignmentInProgress)),
+        None if state.seats().all(|seat| state.adding.contains(&seat)) => {
+            let why = format!(
+                "Unable to revert partition assignment for {topic}:{partition} because it would require an unclean leader election."
+            );
+            return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+        }
+        None => change.not_reassigned(),
+        Some(replicas) => {
+            check_replicas(image, replicas)?;
+            let factor = state.replicas.len() - state.removing.len();
+            if !may_change_factor && replicas.len() != factor {
+                let why = format!("The replication factor is changed from {factor} to {}", replicas.len());
+                return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+            }
+            change.reassigned_to(replicas)
+        }
+    };
+    Ok(change.conclude().map(|state| MetadataRecord::Partition { topic_id: known.id, partition: *partition, state }))
 }
 
-fn check_replicas(brokers: &[i32], replicas: &[i32]) -> Result<(), Refusal> {
+fn check_replicas(image: &MetadataImage, replicas: &[i32]) -> Result<(), Refusal> {
     let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
     if replicas.is_empty() {
         return invalid("The manual partition assignment includes an empty replica list.".to_owned());
@@ -98,7 +190,7 @@ fn check_replicas(brokers: &[i32], replicas: &[i32]) -> Result<(), Refusal> {
     if let Some(twice) = sorted.windows(2).find(|pair| pair[0] == pair[1]) {
         return invalid(format!("The manual partition assignment includes the broker {} more than once.", twice[0]));
     }
-    match sorted.iter().find(|id| !brokers.contains(id)) {
+    match sorted.iter().find(|id| !image.brokers.contains_key(id)) {
         Some(id) => {
             invalid(format!("The manual partition assignment includes broker {id}, but no such broker is registered."))
         }

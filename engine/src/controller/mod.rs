@@ -12,7 +12,7 @@ mod dynamic_configs;
 pub mod elections;
 pub mod features;
 mod isr;
-mod placement;
+pub(crate) mod placement;
 pub(crate) mod producer_ids;
 pub mod quotas;
 pub mod request;
@@ -20,6 +20,7 @@ pub mod scram;
 mod seats;
 pub mod sessions;
 pub mod topics;
+pub mod voters;
 
 use std::sync::Arc;
 
@@ -49,7 +50,7 @@ pub(crate) struct Context<'a> {
 
 /// How much of the cluster there is memory for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bounds {
+pub struct Bounds {
     /// Partitions in all, internal ones included.
     pub partitions: usize,
     /// See [`MetadataImage::setting_bytes`].
@@ -84,6 +85,16 @@ impl Controller {
     /// From now on nothing is made beyond that.
     pub(crate) fn bound(&mut self, most: Bounds) {
         self.most = most;
+    }
+
+    /// What it was started with.
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// This one before any record.
+    pub(crate) fn blank(&self) -> Controller {
+        Controller { image: Arc::default(), ..self.clone() }
     }
 
     /// The newest image.
@@ -129,10 +140,32 @@ impl Controller {
             ControllerRequest::AlterPartitions(changes) => {
                 ControllerReply::AlterPartitions(isr::alter(&mut context, changes).await)
             }
-            ControllerRequest::ElectLeader { kind, topic, partition } => {
-                let record = elections::elect(&self.image, *kind, topic, *partition);
-                ControllerReply::ElectLeader(record.map(|record| context.records.push(record)))
+            ControllerRequest::ElectLeaders { kind, partitions } => {
+                let elect =
+                    |image: &_, (topic, index): &(String, i32)| elections::elect(image, *kind, topic, *index).map(Some);
+                ControllerReply::Partitions(elections::change_each(&mut context, partitions, elect).await)
             }
+            ControllerRequest::Reassign { wishes, may_change_factor } => {
+                let reassign = |image: &_, wish: &_| elections::reassign(image, wish, *may_change_factor);
+                ControllerReply::Partitions(elections::change_each(&mut context, wishes, reassign).await)
+            }
+            ControllerRequest::Rebalance => {
+                elections::rebalance(&mut context).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::Tend => {
+                elections::tend(&mut context).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::UnregisterBroker(id) => {
+                ControllerReply::Done(brokers::unregister(&mut context, *id).await)
+            }
+            ControllerRequest::AddVoter(id, voter) => ControllerReply::Done(voters::add(&mut context, *id, voter)),
+            ControllerRequest::RemoveVoter(id, directory_id) => {
+                ControllerReply::Done(voters::remove(&mut context, *id, *directory_id))
+            }
+            // Who drives a quorum knows more.
+            ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Ok(None)),
             ControllerRequest::CreateAcls(bindings) => {
                 ControllerReply::CreateAcls(acls::create(&mut context, bindings).await)
             }

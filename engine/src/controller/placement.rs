@@ -1,11 +1,15 @@
 //! Which brokers hold which partition of a new topic.
 //!
-//! The brokers' choice goes round from a random start, so that leaders and replicas spread evenly; a client's
-//! choice is checked. Knows the brokers' ids, not their racks or load.
+//! The brokers' choice goes round from a random start, so that leaders and replicas spread evenly, and the replicas of one partition
+//! stand in as many racks as there are; a client's choice is checked. Knows nothing of the brokers' load.
+
+use std::collections::BTreeMap;
 
 use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
+use crate::coordinator::Kind;
+use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ErrorCode, Refusal};
 
 /// The replicas of each partition of a new topic, the leader first. At least one partition, at least one replica.
@@ -54,14 +58,55 @@ pub(super) fn place(
         return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
     }
     let start = (context.random)() as usize % context.brokers.len();
-    let replicas =
-        |partition| round(&unfenced, partition).chain(round(&fenced, partition)).take(replication_factor).collect();
+    let unfenced = across_racks(context.image, &unfenced);
+    let replicas = |turn| {
+        let mut replicas = stripe(context.image, &unfenced, turn, replication_factor);
+        replicas.extend(round(&fenced, turn).take(replication_factor - replicas.len()));
+        replicas
+    };
     Ok((start..start + partitions).map(replicas).collect())
 }
 
+/// The first broker of each rack, then the second of each, and so on.
+fn across_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
+    let mut seen: BTreeMap<_, usize> = BTreeMap::new();
+    let place = |id: &i32| {
+        let rack = &image.brokers[id].rack;
+        (*seen.entry(rack).and_modify(|before| *before += 1).or_default(), rack, *id)
+    };
+    let mut places: Vec<_> = brokers.iter().map(place).collect();
+    places.sort_unstable();
+    places.into_iter().map(|(.., id)| id).collect()
+}
+
+/// So many of the brokers, or all. Each leads in its turn, and with other followers each time: so all share the work of one that dies.
+fn stripe(image: &MetadataImage, brokers: &[i32], turn: usize, count: usize) -> Vec<i32> {
+    let mut others: Vec<i32> = round(brokers, turn).collect();
+    let mut replicas = vec![others.remove(0)];
+    let shift = (turn / brokers.len()).checked_rem(others.len()).unwrap_or(0);
+    others.rotate_left(shift);
+    while replicas.len() < count && !others.is_empty() {
+        let rack = |id: &i32| &image.brokers[id].rack;
+        let in_its_rack = |at: &usize| replicas.iter().filter(|replica| rack(replica) == rack(&others[*at])).count();
+        let next = (0..others.len()).min_by_key(in_its_rack).expect("there are others");
+        replicas.push(others.remove(next));
+    }
+    replicas
+}
+
 /// All of them, from the `first` on.
-fn round(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
+pub(super) fn round(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
     (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
+}
+
+/// How many replicas an internal topic has: as many as are configured, but no more than there are brokers.
+pub(crate) fn internal_factor(image: &MetadataImage, settings: &Settings, kind: Kind) -> usize {
+    let name = match kind {
+        Kind::Group => "offsets.topic.replication.factor",
+        Kind::Transaction => "transaction.state.log.replication.factor",
+        Kind::Share => "share.coordinator.state.topic.replication.factor",
+    };
+    (image.broker_values(settings).number(name) as usize).min(image.brokers.len()).max(1)
 }
 
 fn assigned(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Refusal> {

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
-use super::elections::ElectionType;
+use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
 use super::quotas::QuotaAlteration;
 use super::scram::ScramAlteration;
+use super::voters::QuorumState;
 use crate::log::PartitionId;
 use crate::metadata::acls::{AclBinding, AclFilter};
-use crate::metadata::brokers::Broker;
+use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::partitions::IsrChange;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
@@ -68,15 +69,32 @@ pub enum ControllerRequest {
     UnfenceBrokers(BTreeSet<i32>),
     /// Change ISRs, as their leaders ask.
     AlterPartitions(Vec<(PartitionId, IsrChange)>),
-    /// Have another replica lead a partition.
-    ElectLeader {
-        /// Which.
+    /// Have other replicas lead partitions.
+    ElectLeaders {
+        /// Which replicas.
         kind: ElectionType,
-        /// The topic's name.
-        topic: String,
-        /// The partition's index.
-        partition: i32,
+        /// Each by its topic's name and its index.
+        partitions: Vec<(String, i32)>,
     },
+    /// Move partitions to other brokers.
+    Reassign {
+        /// Where each is to be.
+        wishes: Vec<Reassignment>,
+        /// Whether it may have more or fewer replicas then (KIP-860).
+        may_change_factor: bool,
+    },
+    /// Give partitions back to their preferred leaders.
+    Rebalance,
+    /// Do what settings ask for once no broker has come or gone for a while.
+    Tend,
+    /// Forget a broker that is gone for good.
+    UnregisterBroker(i32),
+    /// Give that node a vote.
+    AddVoter(i32, Voter),
+    /// Take the vote of that node, which has that directory.
+    RemoveVoter(i32, Uuid),
+    /// Tell how far the nodes have followed the metadata.
+    DescribeQuorum,
     /// Add ACLs.
     CreateAcls(Vec<AclBinding>),
     /// Remove the ACLs that filters mean.
@@ -225,8 +243,12 @@ pub enum ControllerReply {
     Pending(Result<BTreeSet<i32>, Refusal>),
     /// One result for each partition.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
-    /// Whether another one leads now.
-    ElectLeader(Result<(), Refusal>),
+    /// One result for each partition of an election or a reassignment.
+    Partitions(Vec<Result<(), Refusal>>),
+    /// Whether it is done, of a request that has no items.
+    Done(Result<(), Refusal>),
+    /// `None` from a broker that is alone.
+    DescribeQuorum(Result<Option<QuorumState>, Refusal>),
     /// One result for each ACL.
     CreateAcls(Vec<Result<(), Refusal>>),
     /// For each filter the ACLs that it removed.
@@ -331,7 +353,16 @@ impl ControllerRequest {
             ControllerRequest::AlterPartitions(changes) => {
                 ControllerReply::AlterPartitions(vec![Err(why.error); changes.len()])
             }
-            ControllerRequest::ElectLeader { .. } => ControllerReply::ElectLeader(refuse()),
+            ControllerRequest::ElectLeaders { partitions, .. } => {
+                ControllerReply::Partitions(vec![refuse(); partitions.len()])
+            }
+            ControllerRequest::Reassign { wishes, .. } => ControllerReply::Partitions(vec![refuse(); wishes.len()]),
+            ControllerRequest::Rebalance
+            | ControllerRequest::Tend
+            | ControllerRequest::UnregisterBroker(_)
+            | ControllerRequest::AddVoter(..)
+            | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(refuse()),
+            ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(why.clone())),
             ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| refuse()).collect()),
             ControllerRequest::DeleteAcls(filters) => {
                 ControllerReply::DeleteAcls(filters.iter().map(|_| Err(why.clone())).collect())

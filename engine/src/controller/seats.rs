@@ -17,7 +17,7 @@ pub(super) fn is_pending(image: &MetadataImage, state: &PartitionState) -> bool 
 pub(super) struct Change<'a> {
     /// Has the brokers as they are after it.
     image: &'a MetadataImage,
-    min_isr: usize,
+    min_insync_replicas: usize,
     before: &'a PartitionState,
     after: PartitionState,
     /// Those that have all that is committed, and keep it.
@@ -30,8 +30,8 @@ pub(super) struct Change<'a> {
 impl<'a> Change<'a> {
     /// Nothing is changed yet.
     pub(super) fn of(image: &'a MetadataImage, before: &'a PartitionState, min_insync_replicas: usize) -> Change<'a> {
-        let (min_isr, complete) = (before.effective_min_isr(min_insync_replicas), before.seats().collect());
-        Change { image, min_isr, before, after: before.clone(), complete, successor: None, is_new_epoch_due: false }
+        let (after, complete) = (before.clone(), before.seats().collect());
+        Change { image, min_insync_replicas, before, after, complete, successor: None, is_new_epoch_due: false }
     }
 
     /// R13, R23: the fenced leave the ISR, for this member is known to have outlived them.
@@ -80,8 +80,48 @@ impl<'a> Change<'a> {
         self
     }
 
+    /// The partition is to be on these brokers, in this order. That replaces a reassignment that is under way.
+    pub(super) fn reassigned_to(mut self, target: &[i32]) -> Change<'a> {
+        let PartitionState { replicas, adding, .. } = self.before;
+        let is_new = |replica: &i32| !replicas.contains(replica) || adding.contains(replica);
+        self.after.adding = target.iter().copied().filter(is_new).collect();
+        self.after.removing = replicas.iter().copied().filter(|replica| !target.contains(replica)).collect();
+        self.after.adding.sort_unstable();
+        self.after.removing.sort_unstable();
+        self.after.replicas = [target, &self.after.removing].concat();
+        self
+    }
+
+    /// The reassignment is taken back: who was to be added goes.
+    pub(super) fn not_reassigned(mut self) -> Change<'a> {
+        self.end_reassignment(&self.before.adding);
+        self
+    }
+
+    fn end_reassignment(&mut self, leaving: &[i32]) {
+        for list in [&mut self.after.replicas, &mut self.after.isr, &mut self.complete] {
+            list.retain(|replica| !leaving.contains(replica));
+        }
+        (self.after.adding, self.after.removing) = (Vec::new(), Vec::new());
+        self.successor.take_if(|successor| leaving.contains(successor));
+    }
+
+    /// Whether all that are added are in sync, and the ISR gets no smaller than it was without them. So a replica that is dead and
+    /// stays does not hold it up. Where fewer replicas are left, all of them are needed.
+    fn is_reassignment_done(&self) -> bool {
+        let PartitionState { replicas, isr, adding, removing, .. } = &self.after;
+        let in_isr = |list: &[i32]| list.iter().filter(|replica| isr.contains(replica)).count();
+        let staying = isr.len() - in_isr(removing);
+        let is_enough = removing.len() <= adding.len() || staying == replicas.len() - removing.len();
+        let is_sound = isr.iter().all(|member| !self.image.is_fenced(*member));
+        self.after.is_being_reassigned() && in_isr(adding) == adding.len() && is_enough && is_sound
+    }
+
     /// The next state; `None` if it is what it was.
     pub(super) fn conclude(mut self) -> Option<PartitionState> {
+        if self.is_reassignment_done() {
+            self.end_reassignment(&self.after.removing.clone());
+        }
         self.after.elr = self.elr();
         let leader = self.after.leader;
         let may_lead = !self.image.is_fenced(leader) || is_pending(self.image, &self.after);
@@ -89,8 +129,10 @@ impl<'a> Change<'a> {
             self.elect();
         }
         let Change { before, mut after, is_new_epoch_due, .. } = self;
+        // A replica that is taken away gives up its log. A leader must not go on by what that has acknowledged, if it is back.
+        let has_lost_replica = before.replicas.iter().any(|replica| !after.replicas.contains(replica));
+        after.leader_epoch += i32::from(after.leader != before.leader || has_lost_replica);
         if after.leader != before.leader {
-            after.leader_epoch += 1;
             after.last_known_leader = if after.leader == NO_LEADER { before.leader } else { NO_LEADER };
         }
         assert!(after.seats().all(|seat| after.replicas.contains(&seat)), "seats are those of replicas");
@@ -102,8 +144,8 @@ impl<'a> Change<'a> {
     /// R15: while the ISR is too small nothing is committed, so that who has left it since lacks nothing.
     fn elr(&self) -> Vec<i32> {
         let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
-        match self.after.isr.len() < self.min_isr {
-            true => self.before.replicas.iter().copied().filter(is_out).collect(),
+        match self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas) {
+            true => self.after.replicas.iter().copied().filter(is_out).collect(),
             false if planted!(StaleElr) => self.before.elr.iter().copied().filter(is_out).collect(),
             false => Vec::new(),
         }
@@ -112,7 +154,7 @@ impl<'a> Change<'a> {
     /// R16.
     fn elect(&mut self) {
         let first_unfenced = |seats: &[i32]| {
-            let mut replicas = self.before.replicas.iter().copied();
+            let mut replicas = self.after.replicas.iter().copied();
             replicas.find(|replica| seats.contains(replica) && !self.image.is_fenced(*replica))
         };
         let of_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));

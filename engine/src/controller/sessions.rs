@@ -11,8 +11,8 @@ use std::time::Duration;
 use super::brokers::{Fencing, Registration};
 use super::request::ControllerRequest;
 use crate::io::Instant;
-use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Fence;
+use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::Uuid;
 
 /// After the first echo the others are waited for so long, that one entry may settle all partitions.
@@ -30,6 +30,15 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Timing {
         Timing { heartbeat: Duration::from_millis(300), lease: Duration::from_secs(2) }
+    }
+}
+
+impl Timing {
+    /// Those that a node was started with.
+    pub fn of(settings: &Settings) -> Timing {
+        let image = MetadataImage::default();
+        let time = |name| Duration::from_millis(image.broker_values(settings).number(name) as u64);
+        Timing { heartbeat: time("broker.heartbeat.interval.ms"), lease: time("broker.session.timeout.ms") }
     }
 }
 
@@ -147,6 +156,11 @@ impl Sessions {
             has_echoes: true,
             spared_until: None,
         });
+    }
+
+    /// What it goes by.
+    pub fn timing(&self) -> Timing {
+        self.timing
     }
 
     /// It is the controller no more.

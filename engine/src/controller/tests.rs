@@ -647,7 +647,12 @@ fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
     let refusals = [
         refused,
         elections::elect(&image, elections::ElectionType::Preferred, &name, 0).map(drop),
-        elections::reassign(&image, &[1], &name, 0, None, false),
+        elections::reassign(
+            &image,
+            &elections::Reassignment { topic: name.clone(), partition: 0, replicas: None },
+            false,
+        )
+        .map(drop),
     ];
     for refused in refusals {
         let message = refused.expect_err("there is no such thing").message.expect("a sentence");

@@ -290,9 +290,12 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
 
 async fn dump_metadata(io: &Io, path: &Path, show: Show<'_>) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
-    for batch in MetadataLog::look(io, directory).await.map_err(invalid)?.0 {
-        show(Line::new().with("index", batch.index).with("term", batch.term).with("count", batch.count));
-        for record in MetadataRecord::decode_all(batch.payload).map_err(invalid)? {
+    for ((index, term), records) in
+        crate::quorum::committed_records(MetadataLog::look(io, directory).await.map_err(invalid)?.0)?
+    {
+        let records = MetadataRecord::decode_all(records).map_err(invalid)?;
+        show(Line::new().with("index", index).with("term", term).with("count", records.len() as u32));
+        for record in records {
             show(Line::part().with("record", format!("{record:?}")));
         }
     }

@@ -136,8 +136,8 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     };
     let (batches, harmed) = MetadataLog::look(io, &directory).await.map_err(invalid)?;
     let mut image = MetadataImage::default();
-    for batch in batches {
-        for record in MetadataRecord::decode_all(batch.payload).map_err(invalid)? {
+    for (_, records) in crate::quorum::committed_records(batches)? {
+        for record in MetadataRecord::decode_all(records).map_err(invalid)? {
             image.apply(&record).map_err(invalid)?;
         }
     }

@@ -69,9 +69,9 @@ impl std::ops::Add<Duration> for Instant {
 pub enum Class {
     /// Connections, the shard's loop, the journal.
     Foreground,
-    /// For replication; nothing uses it yet.
+    /// What leaders send and followers take.
     Replication,
-    /// For readers far behind; nothing uses it yet.
+    /// Reads for followers that are far behind.
     CatchUp,
     /// Draining the journal, checkpoints, retention: producers wait if these fall behind.
     Background,
@@ -275,6 +275,18 @@ impl Io {
             Backend::Uring(io) => StreamBackend::Uring(io.connect(address).await?),
             Backend::Sim(io) => StreamBackend::Sim(io.connect(address).await?),
         }))
+    }
+
+    /// The addresses of `HOST:PORT`, as they are now. In simulation no host has a name.
+    ///
+    /// # Errors
+    /// If the name is not known, or nobody can tell now.
+    pub async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+        match (address.parse(), &self.0) {
+            (Ok(address), _) => Ok(vec![address]),
+            (Err(_), Backend::Uring(_)) => uring::resolve(self, address).await,
+            (Err(_), Backend::Sim(_)) => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
     /// Takes over a connection that another core detached.

@@ -7,6 +7,7 @@
 
 mod doorbell;
 mod file;
+mod names;
 mod net;
 mod pump;
 mod start;
@@ -34,6 +35,7 @@ use timers::Timers;
 
 pub use super::ring::system::{most_address_space, raise_descriptor_limit};
 pub use file::UringFile;
+pub(super) use names::resolve;
 pub use net::{DetachedUringStream, UringListener, UringStream};
 pub use start::{CoreSpec, StartError, run, spawn_beside};
 

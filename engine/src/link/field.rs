@@ -2,12 +2,16 @@
 //!
 //! Nothing that is read takes memory by what it announces, only by what is there.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
-use crate::protocol::Uuid;
+use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// A value that can be sent.
 pub trait Field: Sized {
@@ -62,13 +66,14 @@ pub(crate) use fields;
 
 /// Makes an enum a [`Field`]: a byte for the variant, which is never given to another, and then what that holds.
 macro_rules! variants {
-    ($type:ident { $($code:literal => $variant:ident $(($($field:ident),*))?),* $(,)? }) => {
+    ($type:ident { $($code:literal => $variant:ident $(($($field:ident),*))? $({ $($named:ident),* })?),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
             fn put(&self, out: &mut $crate::link::field::Encoder) {
                 match self {
-                    $($type::$variant $(($($field),*))? => {
+                    $($type::$variant $(($($field),*))? $({ $($named),* })? => {
                         <u8 as $crate::link::field::Field>::put(&$code, out);
                         $($($crate::link::field::Field::put($field, out);)*)?
+                        $($($crate::link::field::Field::put($named, out);)*)?
                     })*
                 }
             }
@@ -77,7 +82,8 @@ macro_rules! variants {
                 match <u8 as $crate::link::field::Field>::get(bytes)? {
                     $($code => {
                         $($(let $field = $crate::link::field::Field::get(bytes)?;)*)?
-                        Some($type::$variant $(($($field),*))?)
+                        $($(let $named = $crate::link::field::Field::get(bytes)?;)*)?
+                        Some($type::$variant $(($($field),*))? $({ $($named),* })?)
                     })*
                     _ => None,
                 }
@@ -100,7 +106,66 @@ macro_rules! numbers {
         }
     )*};
 }
-numbers!(u8, u16, u32, u64, i32, i64);
+numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f64);
+
+/// Makes a type a [`Field`] that is sent as another one: `$put` makes that, and `$get` tells from it, if anything.
+macro_rules! sent_as {
+    ($type:ty: $sent:ty, $put:expr, $get:expr) => {
+        impl $crate::link::field::Field for $type {
+            fn put(&self, out: &mut $crate::link::field::Encoder) {
+                let put: fn(&$type) -> $sent = $put;
+                $crate::link::field::Field::put(&put(self), out);
+            }
+
+            fn get(bytes: &mut bytes::Bytes) -> Option<$type> {
+                let get: fn($sent) -> Option<$type> = $get;
+                get($crate::link::field::Field::get(bytes)?)
+            }
+        }
+    };
+}
+pub(crate) use sent_as;
+
+sent_as!(String: Bytes, |text| Bytes::copy_from_slice(text.as_bytes()), |bytes| String::from_utf8(bytes.into()).ok());
+sent_as!(Cow<'static, str>: String, |text| text.to_string(), |text| Some(text.into()));
+sent_as!(Arc<str>: String, |text| text.to_string(), |text| Some(text.into()));
+sent_as!(Duration: u64, |duration| duration.as_nanos() as u64, |nanos| Some(Duration::from_nanos(nanos)));
+// It means something only to the node that has sent it, when it comes back.
+sent_as!(Instant: u64, |instant| instant.0, |nanos| Some(Instant(nanos)));
+sent_as!(ErrorCode: i16, |error| error.code(), ErrorCode::from_code);
+fields!(Refusal { error, message });
+
+impl Field for () {
+    fn put(&self, _: &mut Encoder) {}
+
+    fn get(_: &mut Bytes) -> Option<()> {
+        Some(())
+    }
+}
+
+impl<T: Field, E: Field> Field for Result<T, E> {
+    fn put(&self, out: &mut Encoder) {
+        self.is_ok().put(out);
+        match self {
+            Ok(value) => value.put(out),
+            Err(error) => error.put(out),
+        }
+    }
+
+    fn get(bytes: &mut Bytes) -> Option<Result<T, E>> {
+        if bool::get(bytes)? { T::get(bytes).map(Ok) } else { E::get(bytes).map(Err) }
+    }
+}
+
+impl<T: Field> Field for Box<T> {
+    fn put(&self, out: &mut Encoder) {
+        T::put(self, out);
+    }
+
+    fn get(bytes: &mut Bytes) -> Option<Box<T>> {
+        T::get(bytes).map(Box::new)
+    }
+}
 
 fn array<const N: usize>(bytes: &mut Bytes) -> Option<[u8; N]> {
     let mut array = [0; N];
@@ -163,6 +228,18 @@ impl<A: Field, B: Field> Field for (A, B) {
 
     fn get(bytes: &mut Bytes) -> Option<(A, B)> {
         Some((A::get(bytes)?, B::get(bytes)?))
+    }
+}
+
+impl<A: Field, B: Field, C: Field> Field for (A, B, C) {
+    fn put(&self, out: &mut Encoder) {
+        self.0.put(out);
+        self.1.put(out);
+        self.2.put(out);
+    }
+
+    fn get(bytes: &mut Bytes) -> Option<(A, B, C)> {
+        Some((A::get(bytes)?, B::get(bytes)?, C::get(bytes)?))
     }
 }
 

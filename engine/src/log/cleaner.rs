@@ -102,9 +102,14 @@ impl Log {
         self.config.compaction.is_some()
     }
 
+    /// Below this its segments may hold less than it had. A follower has its leader's K also for what is in no segment yet.
+    pub(super) fn compacted_end(&self) -> i64 {
+        self.bounds.decided.min(self.drained_end_offset)
+    }
+
     /// Whether a pass is to remove nothing more: the topic is gone, or is to keep all its records from now on.
     pub(crate) fn calls_pass_off(&self) -> bool {
-        self.is_deleted() || !self.is_compacted()
+        self.is_deleted() || !self.is_compacted() || self.is_being_renewed
     }
 
     /// Whether damage keeps compaction from some of it (rule K8 of the model `compaction`), or a batch that is too large.
@@ -119,14 +124,14 @@ impl Log {
     /// the cut, and its earlier values with the pass.
     fn expect_holes(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
-        let holes = if planted!(HolesAtTheBound) { end } else { self.durable_end_offset() };
+        let holes = if planted!(HolesAtTheBound) { end } else { self.committed_end() };
         self.bounds.holes = self.bounds.holes.max(holes);
         self.bounds.decided = self.bounds.decided.max(end);
     }
 
     /// What compaction has to do at `now_ms`; `None` if nothing is worth it.
     pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
-        let rules = self.config.compaction.filter(|_| !self.is_deleted() && !self.is_broken())?;
+        let rules = self.config.compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
         let stable = if planted!(CleanAboveStable) { self.durable_end_offset() } else { self.last_stable_offset() };
         let stable = stable.min(self.damage_above(self.log_start_offset() - 1));
         let is_ripe = |segment: &&Segment| {

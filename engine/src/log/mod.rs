@@ -11,6 +11,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod cleaner;
+pub(crate) mod copies;
 pub(crate) mod direct;
 pub mod directory;
 pub(crate) mod drain;
@@ -46,6 +47,7 @@ pub use cleaner::Bounds as CompactionBounds;
 pub use leader_epochs::LeaderEpochs;
 pub use partition_log::Log;
 
+use crate::link::field::fields;
 use crate::protocol::Uuid;
 
 /// A partition, bound to the topic's id: a topic made again under the same name is another one.
@@ -56,6 +58,7 @@ pub struct PartitionId {
     /// The partition's index within its topic.
     pub partition: i32,
 }
+fields!(PartitionId { topic_id, partition });
 
 impl std::fmt::Display for PartitionId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -1,9 +1,10 @@
 //! One partition's log: offsets, producers, epochs, segments and tail.
 //!
 //! Three ends, each at or below the one before it: the *log end* (next offset to give out), the *durable
-//! end* (on stable storage in the journal or a segment; what anyone may see), the *drained end* (in a
-//! segment; what the journal is no longer needed for once a checkpoint says so). The *last stable offset* is
-//! the durable end, or the first offset of a transaction that has no durable marker. It decides nothing about
+//! end* (on stable storage in the journal or a segment), the *drained end* (in a
+//! segment; what the journal is no longer needed for once a checkpoint says so). The *committed end* is what anyone may see: the
+//! durable end, or less if it is told that other replicas lack something. The *last stable offset* is
+//! the committed end, or the first offset of a transaction that has no committed marker. It decides nothing about
 //! leaders and does no I/O by itself: [`super::drain`] moves its bytes, [`super::reader`] reads them.
 
 use std::collections::VecDeque;
@@ -22,6 +23,7 @@ use super::group::{Entry, EntryKind};
 use super::journal::Journal;
 use super::leader_epochs::LeaderEpochs;
 use super::log_record::LogRecord;
+use super::producer_changes::ProducerChanges;
 use super::producer_memory::ProducerMemory;
 use super::producer_state::{Ended, ProducerStates};
 use super::retention::Retention;
@@ -76,6 +78,12 @@ pub struct Log {
     start_to_be: i64,
     log_end_offset: i64,
     durable_end_offset: i64,
+    /// All below is committed, if it is durable here; beyond all offsets without other replicas.
+    high_watermark: i64,
+    /// Markers below were not noted in `ending`: until they are committed nobody knows what is stable.
+    unnoted_end: i64,
+    /// What is not durable yet, once more, while other replicas are to be sent it.
+    pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
     pub(super) tail: Tail,
     /// Bytes of the tail's chunks above the drained end.
@@ -106,6 +114,8 @@ pub struct Log {
     cuts: (u32, u32),
     /// Whether its end is being cut off: it takes no batches.
     pub(super) is_being_cut: bool,
+    /// Whether it is being emptied, or given other bounds: no pass of compaction is to go on.
+    pub(crate) is_being_renewed: bool,
     /// Whether compaction is at it, which writes segments that nobody knows yet: no file of it is removed.
     pub(crate) is_compacted_now: bool,
     /// Whether files of it are being removed: compaction does not begin.
@@ -157,6 +167,9 @@ impl Log {
             start_to_be: record.log_start_offset,
             log_end_offset: end,
             durable_end_offset: end,
+            high_watermark: i64::MAX,
+            unnoted_end: end,
+            unflushed: None,
             drained_end_offset: record.drained_end_offset,
             tail: Tail::default(),
             undrained: Undrained::default(),
@@ -180,6 +193,7 @@ impl Log {
             bounds: record.bounds.at_start(),
             cuts: (record.cut, record.cut),
             is_being_cut: false,
+            is_being_renewed: false,
             is_compacted_now: false,
             is_pruned_now: false,
             directory_dirty: false,
@@ -224,16 +238,41 @@ impl Log {
         self.durable_end_offset
     }
 
-    /// One past the last offset that no open transaction holds back, of those on stable storage. A transaction
-    /// is open until its marker is durable.
+    /// One past the last offset that is on stable storage of all replicas that count.
+    pub(crate) fn committed_end(&self) -> i64 {
+        self.durable_end_offset.min(self.high_watermark.max(self.log_start_offset))
+    }
+
+    /// What the replicas have agreed on.
+    pub(crate) fn set_high_watermark(&mut self, high_watermark: i64) {
+        if std::mem::replace(&mut self.high_watermark, high_watermark) == i64::MAX {
+            // The start has taken all that it found for committed.
+            self.unnoted_end = self.log_end_offset;
+        }
+        self.forget_ended();
+    }
+
+    fn forget_ended(&mut self) {
+        while self.ending.front().is_some_and(|ended| ended.marker_offset < self.committed_end()) {
+            self.ending.pop_front();
+        }
+    }
+
+    /// One past the last offset that no open transaction holds back, of those that are committed. A transaction
+    /// is open until its marker is committed.
     pub(crate) fn last_stable_offset(&self) -> i64 {
+        let committed_end = self.committed_end();
+        if committed_end < self.unnoted_end.max(self.bounds.holes) {
+            return self.log_start_offset;
+        }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
-        let open = self.producers.first_open_offset().into_iter().chain(ending).min();
+        // K9: a replica may have missed a commit marker that compaction has removed on the leader.
+        let open = self.producers.first_open_offset_beyond(self.bounds.decided).into_iter().chain(ending).min();
         match open {
             Some(offset) if !planted!(StableOffsetAheadOfOpenTransaction) => {
-                self.durable_end_offset.min(offset.max(self.log_start_offset))
+                committed_end.min(offset.max(self.log_start_offset))
             }
-            _ => self.durable_end_offset,
+            _ => committed_end,
         }
     }
 
@@ -270,6 +309,11 @@ impl Log {
     /// The leader epochs.
     pub(crate) fn epochs(&mut self) -> &mut LeaderEpochs {
         &mut self.epochs
+    }
+
+    /// The same, to look at.
+    pub(crate) fn leader_epochs(&self) -> &LeaderEpochs {
+        &self.epochs
     }
 
     /// Its segments, oldest first.
@@ -481,6 +525,11 @@ impl Log {
             set_base_offset(bytes, base_offset);
             set_leader_epoch(bytes, leader_epoch);
         };
+        if let Some(unflushed) = &mut self.unflushed {
+            let mut bytes = batch.bytes().to_vec();
+            complete(&mut bytes);
+            unflushed.push(Chunk { base_offset, end_offset, bytes: bytes.into(), file_sequence: 0, received_s: 0 });
+        }
         if self.direct.is_open() {
             self.direct.push(base_offset, end_offset, batch.bytes(), complete);
             self.count_direct();
@@ -499,7 +548,7 @@ impl Log {
     /// # Panics
     /// If records that are not durable would be given up.
     pub(crate) fn advance_start(&mut self, journal: &Journal, log_start_offset: i64) {
-        assert!(log_start_offset <= self.durable_end_offset, "only what is durable is given up");
+        assert!(log_start_offset <= self.committed_end(), "only what is committed is given up");
         self.start_to_be = self.start_to_be.max(log_start_offset);
         journal.append(self.entry(EntryKind::LogStart, log_start_offset, log_start_offset, 0), &[], |_| {});
         if planted!(StartAheadOfJournal) {
@@ -649,9 +698,8 @@ impl Log {
             self.tail.push(chunk);
             self.durable_end_offset = entry.end_offset;
             self.check_ends();
-            while self.ending.front().is_some_and(|ended| ended.marker_offset < entry.end_offset) {
-                self.ending.pop_front();
-            }
+            self.forget_ended();
+            self.unflushed.iter_mut().for_each(|unflushed| unflushed.evict_before(entry.end_offset));
         }
         bytes
     }
@@ -751,12 +799,30 @@ impl Log {
         if self.damage_at(end - 1).is_some() && end > drained_end {
             self.note_lost(end);
         }
-        // All of them are durable.
         self.ending.clear();
+        self.unnoted_end = end;
         self.undrained.sub(self.undrained.bytes());
         self.undrained.add(undrained);
         (self.dirty, self.copies) = (true, 0);
         self.check_ends();
+    }
+
+    /// It holds nothing any more, and goes on at `start`. What the journal has of it is of an earlier ownership, once a checkpoint says so.
+    pub(super) fn begin_anew(&mut self, start: i64) {
+        assert!(
+            self.is_being_cut && self.is_settled() && self.draining,
+            "{}: a log is emptied when it is still",
+            self.id
+        );
+        self.ownership += 1;
+        // By that number copies are told that were under way.
+        self.cuts = (self.cuts.0 + 1, self.cuts.0 + 1);
+        self.segments.give_up(self.segments.len());
+        (self.log_start_offset, self.start_to_be, self.drained_end_offset) = (start, start, start);
+        (self.tail, self.epochs, self.damaged, self.bounds) = Default::default();
+        self.producers.go_back(ProducerChanges::default());
+        self.suspended = false;
+        self.end_at_offset(start);
     }
 
     /// Takes over what recovery found above the drained end: it goes into this start's journal, under an

@@ -324,6 +324,13 @@ impl ProducerStates {
         self.states.borrow().first_open_offset()
     }
 
+    /// The same, of those that have a batch at or above `offset`.
+    pub(super) fn first_open_offset_beyond(&self, offset: i64) -> Option<i64> {
+        let states = self.states.borrow();
+        let reaches = |(first, id): &(&i64, &i64)| **first >= offset || states.slots[*id].newest.last_offset >= offset;
+        states.open.iter().find(reaches).map(|(first, _)| *first)
+    }
+
     /// Remembers a batch that stands at `base_offset`; one without a producer id leaves no trace. Gives the
     /// transaction that it ends, if it is a marker of one that is open.
     pub(crate) fn note(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<Ended> {

@@ -195,7 +195,7 @@ pub(crate) async fn read(
             // Whoever reads on meets the damage and is told; a gap in an answer would pass for a compacted log.
             let visible_end = end_offset.min(log.damage_above(offset));
             // Memory may have what compaction has removed: deleted values, or aborted ones of which no index tells any more.
-            let tail = Some(&log.tail).filter(|_| offset >= log.bounds.decided);
+            let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
             if let Some(chunks) = tail.and_then(|tail| tail.read(offset, visible_end, max_bytes, at_least_one)) {
                 return Ok(Found::of(chunks, at_least_one));
             }
@@ -204,14 +204,14 @@ pub(crate) async fn read(
         // A plan has hold of an open file.
         let _permit = opened.permit_for(io, log).await?;
         let disk =
-            plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().bounds.decided);
+            plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
             // Compaction may have left nothing of the last segment: then the log goes on in the tail, until a new one has batches.
             let log = log.borrow();
-            if !(log.log_start_offset()..log.bounds.decided).contains(&offset) {
+            if !(log.log_start_offset()..log.compacted_end()).contains(&offset) {
                 break;
             }
-            offset = log.bounds.decided;
+            offset = log.compacted_end();
             continue;
         };
         let name = disk.segment.name();

@@ -77,7 +77,7 @@ impl Log {
             let (bytes, max_timestamp, end_offset) = (segment.size, segment.max_timestamp, segment.end_offset);
             let part = Part { bytes, received_ms: newest_ms, max_timestamp, end_offset };
             if segment.size > 0 && !goes(&part, left) {
-                return (start > self.log_start_offset()).then_some(start);
+                return self.as_later_start(start);
             }
             left -= part.bytes;
             // One without records is where the log goes on, and says nothing about what is before.
@@ -86,7 +86,12 @@ impl Log {
         if let Some(part) = self.undrained_part(newest_ms).filter(|part| goes(part, left)) {
             start = part.end_offset;
         }
-        (start > self.log_start_offset()).then_some(start)
+        self.as_later_start(start)
+    }
+
+    /// As much of it as is committed, if the log does not begin there already.
+    fn as_later_start(&self, start: i64) -> Option<i64> {
+        Some(start.min(self.committed_end())).filter(|start| *start > self.log_start_offset())
     }
 
     /// Whether what is in no segment yet began to come longer ago than a segment may last, and that matters: compaction goes

@@ -73,6 +73,40 @@ pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io:
     result
 }
 
+/// Empties a log, which goes on at `start` (rule R19 of the model `replication`). No pass of compaction is under way. That is durable
+/// with the next checkpoint, and nothing may be appended before.
+///
+/// # Errors
+/// The disk's.
+pub(crate) async fn empty(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+    let is_free = || (!std::mem::replace(&mut log.borrow_mut().is_being_cut, true)).then_some(());
+    means.places.finished().until(is_free).await;
+    let result = empty_still(means, log, start).await;
+    log.borrow_mut().is_being_cut = false;
+    means.places.finished().ring();
+    result
+}
+
+async fn empty_still(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+    let is_still = || {
+        let log = log.borrow();
+        log.is_deleted() || log.is_settled() && log.start_to_be() == log.log_start_offset()
+    };
+    loop {
+        until(means, is_still).await?;
+        drain::begin(log, means.places).await;
+        let is_done = is_still();
+        if is_done && !log.borrow().is_deleted() {
+            log.borrow_mut().begin_anew(start);
+            means.opened.forget(log.borrow().id);
+        }
+        drain::end(log, means.places);
+        if is_done {
+            return Ok(());
+        }
+    }
+}
+
 async fn truncate_still(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     loop {
         until(means, || log.borrow().is_settled()).await?;

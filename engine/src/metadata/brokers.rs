@@ -2,6 +2,18 @@
 
 use crate::protocol::Uuid;
 
+/// The name of the listener by which nodes reach each other.
+pub const CLUSTER_LISTENER: &str = "CLUSTER";
+
+/// A voter of the metadata quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Voter {
+    /// The data directory that has its log: with another one its node has no vote.
+    pub directory_id: Uuid,
+    /// Where other nodes reach it, as `HOST:PORT`.
+    pub address: String,
+}
+
 /// Where clients reach a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
@@ -11,6 +23,14 @@ pub struct Endpoint {
     pub host: String,
     /// Its port.
     pub port: u16,
+}
+
+impl Endpoint {
+    /// As `HOST:PORT`.
+    pub fn address(&self) -> String {
+        let Endpoint { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
 }
 
 /// A broker.
@@ -32,6 +52,13 @@ pub struct Broker {
     pub directories: Vec<Uuid>,
     /// What changes while it runs.
     pub standing: Standing,
+}
+
+impl Broker {
+    /// Where other nodes reach it; `None` if it is alone.
+    pub fn cluster_address(&self) -> Option<String> {
+        self.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER).map(Endpoint::address)
+    }
 }
 
 /// What the controller holds of a broker's life.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::configs::resource_configs::ResourceKind;
+use super::image::MetadataImage;
 use super::records::MetadataRecord;
 use crate::protocol::Uuid;
 
@@ -20,6 +21,28 @@ pub struct MetadataDelta {
 }
 
 impl MetadataDelta {
+    /// Adds a later one.
+    pub(crate) fn add(&mut self, later: &MetadataDelta) {
+        let MetadataDelta { topics, has_broker_configs, has_brokers, groups } = later;
+        self.topics.extend(topics);
+        self.has_broker_configs |= has_broker_configs;
+        self.has_brokers |= has_brokers;
+        self.groups.extend(groups.iter().cloned());
+    }
+
+    /// Adds all that may differ between two images, where a snapshot stands for the records between them.
+    pub(crate) fn note_jump(&mut self, before: &MetadataImage, after: &MetadataImage) {
+        for (one, other) in [(before, after), (after, before)] {
+            self.topics
+                .extend(one.topics.iter().filter(|(id, topic)| other.topics.get(id) != Some(topic)).map(|(id, _)| *id));
+            let configs =
+                one.resource_configs.iter().filter(|(key, values)| other.resource_configs.get(key) != Some(values));
+            let of_groups = configs.filter(|((kind, _), _)| *kind == ResourceKind::Group);
+            self.groups.extend(of_groups.map(|((_, group), _)| group.clone()));
+        }
+        (self.has_broker_configs, self.has_brokers) = (true, true);
+    }
+
     /// Adds the change of one record.
     pub(crate) fn note(&mut self, record: &MetadataRecord) {
         match record {
@@ -30,12 +53,15 @@ impl MetadataDelta {
                 self.topics.insert(*topic_id);
             }
             MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
-            MetadataRecord::RegisterBroker(_) | MetadataRecord::BrokerStanding { .. } => self.has_brokers = true,
+            MetadataRecord::RegisterBroker(_)
+            | MetadataRecord::BrokerStanding { .. }
+            | MetadataRecord::UnregisterBroker { .. } => self.has_brokers = true,
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
                 self.groups.insert(resource.clone());
             }
             // No core derives anything from these that it would have to change: it looks them up in the image when it needs them.
             MetadataRecord::Cluster { .. }
+            | MetadataRecord::Voter { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use super::acls::Acls;
-use super::brokers::Broker;
+use super::brokers::{Broker, Voter};
 use super::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
@@ -49,6 +49,8 @@ pub struct MetadataImage {
     metric_names: Map<(String, String), ()>,
     /// The brokers by id.
     pub brokers: BTreeMap<i32, Arc<Broker>>,
+    /// The voters of the quorum by their nodes; none of a broker that is alone.
+    pub voters: BTreeMap<i32, Voter>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
     /// Dynamic configs of single brokers.
@@ -81,6 +83,7 @@ impl Default for MetadataImage {
             names: Map::default(),
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
+            voters: BTreeMap::new(),
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
             next_producer_id: 0,
@@ -132,6 +135,18 @@ impl MetadataImage {
     pub fn min_insync_replicas(&self, topic: &Topic) -> usize {
         let value = topic.configs.get(MIN_INSYNC_REPLICAS).or_else(|| self.cluster_configs.get(MIN_INSYNC_REPLICAS));
         value.and_then(|value| value.trim().parse().ok()).unwrap_or(1)
+    }
+
+    /// A topic's `unclean.leader.election.enable`, for who was started with `settings`.
+    pub fn allows_unclean_election(&self, topic: &Topic, settings: &Settings) -> bool {
+        const NAME: &str = "unclean.leader.election.enable";
+        let own = topic.configs.get(NAME).map(|value| value.trim().eq_ignore_ascii_case("true"));
+        own.unwrap_or_else(|| self.broker_values(settings).boolean(NAME))
+    }
+
+    /// A partition's state, if there is such a one.
+    pub fn partition(&self, topic_id: Uuid, partition: i32) -> Option<&PartitionState> {
+        self.topics.get(&topic_id)?.partitions.get(usize::try_from(partition).ok()?)
     }
 
     /// A topic whose metrics have the names that a topic of this name would have.
@@ -224,6 +239,8 @@ impl MetadataImage {
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Feature { .. }
             | MetadataRecord::BrokerStanding { .. }
+            | MetadataRecord::UnregisterBroker { .. }
+            | MetadataRecord::Voter { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -261,6 +278,9 @@ impl MetadataImage {
             MetadataRecord::BrokerStanding { id, standing } => {
                 Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).standing = *standing;
             }
+            MetadataRecord::UnregisterBroker { id } => drop(self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?),
+            MetadataRecord::Voter { id, voter: Some(voter) } => drop(self.voters.insert(*id, voter.clone())),
+            MetadataRecord::Voter { id, voter: None } => drop(self.voters.remove(id)),
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),
             MetadataRecord::ClientQuota { entity, key, value } => {
@@ -296,6 +316,7 @@ impl MetadataImage {
             names: _,
             metric_names: _,
             brokers,
+            voters,
             cluster_configs,
             broker_configs,
             next_producer_id,
@@ -311,6 +332,7 @@ impl MetadataImage {
             records.push(MetadataRecord::Cluster { id: cluster_id.clone() });
         }
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
+        records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
         for (broker, values) in broker_configs {
             records.extend(broker_records(Some(*broker), values));
         }

@@ -63,6 +63,11 @@ impl PartitionState {
         self.isr.iter().chain(&self.elr).copied()
     }
 
+    /// Whether a reassignment is under way.
+    pub fn is_being_reassigned(&self) -> bool {
+        !self.adding.is_empty() || !self.removing.is_empty()
+    }
+
     /// With fewer in the ISR nothing is committed, where the topic's `min.insync.replicas` is that.
     pub fn effective_min_isr(&self, min_insync_replicas: usize) -> usize {
         min_insync_replicas.min(self.replicas.len())

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use super::brokers::{Broker, Endpoint, Fence, Standing};
+use super::brokers::{Broker, Endpoint, Fence, Standing, Voter};
 use super::configs::resource_configs::ResourceKind;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
@@ -109,6 +109,18 @@ pub enum MetadataRecord {
         /// What holds of it from now on.
         standing: Standing,
     },
+    /// A broker is gone for good. It has no seats any more.
+    UnregisterBroker {
+        /// The broker.
+        id: i32,
+    },
+    /// A node has become a voter of the quorum, has another address, or (`None`) is none any more.
+    Voter {
+        /// The node.
+        id: i32,
+        /// What it is.
+        voter: Option<Voter>,
+    },
     /// A config of a group or of a subscription to metrics was set or removed.
     ResourceConfig {
         /// What has it.
@@ -183,6 +195,8 @@ kinds! {
     Feature = 19,
     ResourceConfig = 20,
     BrokerStanding = 21,
+    UnregisterBroker = 22,
+    Voter = 23,
 }
 
 impl Kind {
@@ -235,6 +249,8 @@ impl MetadataRecord {
             MetadataRecord::ProducerIds { .. } => Kind::ProducerIds,
             MetadataRecord::RegisterBroker(_) => Kind::RegisterBroker,
             MetadataRecord::BrokerStanding { .. } => Kind::BrokerStanding,
+            MetadataRecord::UnregisterBroker { .. } => Kind::UnregisterBroker,
+            MetadataRecord::Voter { .. } => Kind::Voter,
             MetadataRecord::Acl { .. } => Kind::Acl,
             MetadataRecord::ClientQuota { .. } => Kind::ClientQuota,
             MetadataRecord::ScramCredential { .. } => Kind::ScramCredential,
@@ -286,6 +302,12 @@ impl MetadataRecord {
             MetadataRecord::BrokerStanding { id, standing } => {
                 out.put_i32(*id);
                 put_standing(out, *standing);
+            }
+            MetadataRecord::UnregisterBroker { id } => out.put_i32(*id),
+            MetadataRecord::Voter { id, voter } => {
+                out.put_i32(*id);
+                put_value(out, voter.as_ref().map(|voter| voter.address.as_str()));
+                voter.iter().for_each(|voter| out.put_slice(&voter.directory_id.0));
             }
             MetadataRecord::Acl { binding, removed } => {
                 out.put_u8((*removed).into());
@@ -408,6 +430,8 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::ResourceConfig => decode_resource_config,
         Kind::RegisterBroker => decode_register_broker,
         Kind::BrokerStanding => decode_broker_standing,
+        Kind::UnregisterBroker => decode_unregister_broker,
+        Kind::Voter => decode_voter,
     };
     decode(body)
 }
@@ -514,6 +538,19 @@ fn decode_register_broker(body: &mut Bytes) -> Option<MetadataRecord> {
 
 fn decode_broker_standing(body: &mut Bytes) -> Option<MetadataRecord> {
     Some(MetadataRecord::BrokerStanding { id: body.try_get_i32().ok()?, standing: get_standing(body)? })
+}
+
+fn decode_unregister_broker(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::UnregisterBroker { id: body.try_get_i32().ok()? })
+}
+
+fn decode_voter(body: &mut Bytes) -> Option<MetadataRecord> {
+    let id = body.try_get_i32().ok()?;
+    let voter = match get_value(body)? {
+        Some(address) => Some(Voter { address, directory_id: get_uuid(body)? }),
+        None => None,
+    };
+    Some(MetadataRecord::Voter { id, voter })
 }
 
 fn put_standing(out: &mut BytesMut, standing: Standing) {
@@ -661,6 +698,9 @@ mod tests {
             MetadataRecord::Partition { topic_id: id, partition: 2, state: of_cluster },
             MetadataRecord::RegisterBroker(Broker { epoch: 8, directories: vec![id], standing, ..Broker::default() }),
             MetadataRecord::BrokerStanding { id: 3, standing },
+            MetadataRecord::UnregisterBroker { id: 3 },
+            MetadataRecord::Voter { id: 3, voter: Some(Voter { directory_id: id, address: "[::1]:9093".to_owned() }) },
+            MetadataRecord::Voter { id: 3, voter: None },
             MetadataRecord::RemoveTopic { id },
             MetadataRecord::Acl { binding: acl(), removed: true },
             quota(Some(12.5)),

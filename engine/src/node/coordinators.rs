@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::Core;
+use crate::controller::placement::internal_factor;
 use crate::controller::{ControllerReply, ControllerRequest, NewTopic};
 use crate::coordinator::{self, Kind, partition_of};
 use crate::io::local::Receiver;
@@ -49,8 +50,7 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
     let topic = NewTopic {
         name: kind.topic().to_owned(),
         partitions: i32::try_from(values.number(partitions)).unwrap_or(i32::MAX),
-        // As many replicas as are configured, but no more than there are brokers: here one.
-        replication_factor: 1,
+        replication_factor: internal_factor(&image, &core.config().settings, kind) as i16,
         assignments: Vec::new(),
         configs: [
             setting("cleanup.policy", cleanup.to_owned()),
@@ -155,5 +155,26 @@ pub async fn ask(
     match partition(core, kind, key) {
         Ok(id) => ask_partition(core, id, request).answer().await,
         Err(error) => Ok(error.into()),
+    }
+}
+
+/// Asks the coordinator of that key, on whichever broker, what brokers ask each other. The question is on its way when this returns.
+pub fn ask_anywhere(
+    core: &Core,
+    kind: Kind,
+    key: &str,
+    request: coordinator::Request,
+) -> impl Future<Output = coordinator::Reply> + use<> {
+    let ask = |topic: &Topic| {
+        let id = PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) };
+        core.ask_leader(id, Request::Coordinate(id, request))
+    };
+    let asked = core.image().topic(kind.topic()).map(|topic| ask(topic));
+    async move {
+        let Some(asked) = asked else { return ErrorCode::NotCoordinator.into() };
+        match asked.await {
+            Some(Reply::Coordinate(reply)) => reply,
+            _ => ErrorCode::CoordinatorNotAvailable.into(),
+        }
     }
 }

@@ -11,7 +11,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::shard::message::{Reply, Request};
+use crate::shard::message::{Reply, Request, owner};
 use crate::shard::reply::{Carrier, ReplyTo};
 
 use crate::shard::{Shard, ShownImage};
@@ -22,12 +22,16 @@ use crate::accounts::{self, Accounts};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::local::{self, Bell};
 use crate::io::mailbox::Mailbox;
-use crate::io::{DetachedStream, Io, Stream};
+use crate::io::{Class, DetachedStream, Io, Stream};
+use crate::link::connection::Route;
+use crate::link::frame::Sender;
+use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::recovery::{Reading, RecoveredJournal, RecoveredLog};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::protocol::{Refusal, Uuid};
+use crate::quorum::member::{Lease, Member};
 
 /// What travels between the cores of a broker.
 pub enum Message {
@@ -57,6 +61,21 @@ pub enum Message {
     ControlReply(u64, ControllerReply),
     /// A connection that the receiver serves from now on.
     Connection(DetachedStream, SocketAddr),
+    /// To the metadata core of a cluster's node; answered as a request to the controller.
+    Presence(usize, u64, Presence),
+    /// The controller has answered a heartbeat.
+    Lease(Lease),
+    /// A connection that a shard of another broker has opened to the receiver.
+    Stream(Sender, Route, DetachedStream),
+}
+
+/// What a broker tells its cluster of itself.
+#[derive(Debug, Clone, Copy)]
+pub enum Presence {
+    /// It may be given partitions to lead.
+    Ready,
+    /// They are to be taken from it.
+    Stopping,
 }
 
 /// What a shard starts from.
@@ -69,6 +88,8 @@ pub struct StartOf {
     /// See [`Recovered::clock_s`].
     pub(super) clock_s: u32,
     pub(super) places: Places,
+    /// What its frames say, in a cluster.
+    pub(super) sender: Option<Sender>,
 }
 
 /// The answer to a request that waits for something. Whoever drops it no longer waits, and its shard is told.
@@ -116,6 +137,9 @@ pub(crate) struct CoreState {
     pub(super) connection_bell: Bell,
     pub(super) accounts: Accounts,
     pub(super) failure: DiskFailure,
+    /// On the metadata core of a cluster's node; and why that has ended.
+    pub(super) member: RefCell<Option<Rc<Member>>>,
+    pub(super) expelled: DiskFailure,
 }
 
 impl Carrier for CoreState {
@@ -194,6 +218,24 @@ impl Core {
         self.0.failure.wait().await
     }
 
+    /// Completes when the node cannot be part of its cluster any more, with a sentence: the process must leave.
+    pub async fn expelled(&self) -> String {
+        self.0.expelled.wait().await
+    }
+
+    /// Asks the shard that leads a partition, on whichever broker; only what brokers ask each other. The future gives `None` if no
+    /// leader was reached, or its answer was lost.
+    pub(super) fn ask_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        match self.config().cluster {
+            Some(_) => self.shard().ask_leader(id, request),
+            None => self.request(owner(id, self.shards()), request),
+        }
+    }
+
+    fn shard(&self) -> Rc<Shard> {
+        self.0.shard.borrow().clone().expect("this is a shard's core")
+    }
+
     /// Queues the request for that shard at once, in the order of the calls. The future gives the answer, or
     /// `None` if the broker is going away.
     pub fn request(&self, shard: usize, request: Request) -> local::Receiver<Reply> {
@@ -247,22 +289,40 @@ impl Core {
 
     /// Asks the controller; answered when the change is durable and in force on every core.
     pub async fn controller(&self, request: ControllerRequest) -> Option<ControllerReply> {
+        self.ask_metadata_core(|from, token| Message::Control(from, token, request)).await
+    }
+
+    async fn ask_metadata_core(&self, message: impl FnOnce(usize, u64) -> Message) -> Option<ControllerReply> {
         let (sender, receiver) = local::oneshot();
         let token = self.token();
         self.0.control_replies.borrow_mut().insert(token, sender);
-        self.send(self.shards(), Message::Control(self.0.io.core(), token, request));
+        self.send(self.shards(), message(self.0.io.core(), token));
         receiver.await
     }
 
     /// Registers this broker, whose listeners are there: from then on images name it. `None` if the broker is going away.
     pub async fn register(&self, endpoints: Vec<Endpoint>, rack: Option<String>) -> Option<Result<(), Refusal>> {
         let (io, config) = (self.io(), self.config());
+        if config.cluster.is_some() {
+            // It was registered before its logs were opened.
+            return self
+                .ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Ready))
+                .await
+                .map(|_| Ok(()));
+        }
         let incarnation = Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64())).to_be_bytes());
         let shards = u32::try_from(config.shards).expect("a machine has fewer cores");
         let broker = Broker { id: config.node_id, incarnation, endpoints, rack, shards, ..Broker::default() };
         match self.controller(ControllerRequest::RegisterBroker(broker)).await? {
             ControllerReply::RegisterBroker(result) => Some(result),
             other => unreachable!("not the answer to this request: {other:?}"),
+        }
+    }
+
+    /// Has other brokers take what this one leads, as far as that can be within some seconds.
+    pub async fn give_up_leadership(&self) {
+        if self.config().cluster.is_some() {
+            self.ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Stopping)).await;
         }
     }
 
@@ -345,6 +405,13 @@ impl Core {
             Message::Connection(stream, peer) => {
                 self.0.connections.borrow_mut().push_back((stream, peer));
                 self.0.connection_bell.ring();
+            }
+            Message::Presence(from, token, presence) => {
+                self.io().spawn(Class::Foreground, self.clone().change_presence(from, token, presence));
+            }
+            Message::Lease(lease) => self.shard().on_lease(lease.sent, lease.unconfirmed),
+            Message::Stream(from, route, stream) => {
+                self.io().spawn(Class::Replication, self.shard().serve_upstream(from, route, self.io().adopt(stream)));
             }
             Message::ReadJournals(_)
             | Message::JournalsRead(_)

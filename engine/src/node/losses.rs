@@ -30,14 +30,17 @@ impl Losses {
         let (recovered, image) = (survey.recovered, survey.image);
         // As many as the broker had cores when it registered last. An older build did not count them, and may have removed some
         // since they were counted.
+        let is_alone = image.voters.is_empty();
         let registered = image.brokers.get(&node_id).map_or(0, |broker| broker.shards as usize);
+        // A node of a cluster has just registered. The topics may be older than its first start.
+        let registered = if is_alone { registered } else { directories.journals };
         let is_there =
             |number| recovered.journals.iter().any(|journal| journal.number == number && journal.has_checkpoint);
         let lost_journal = (0..directories.journals.min(registered)).find(|number| !is_there(*number));
         let lacks_journals = lost_journal.is_some() || directories.journals == 0 && !(0..registered).all(is_there);
         let may_lack_journals =
             lacks_journals || directories.is_left_out_too_early() || !(0..directories.journals).all(is_there);
-        let refusal = refuse_lost_journals(&journals_dir(data_dir), recovered, image)
+        let refusal = refuse_lost_journals(&journals_dir(data_dir), recovered, is_alone && !image.topics.is_empty())
             .and_then(|()| refuse_older_metadata(data_dir, recovered, image))
             .and_then(|()| refuse_missing_directory(&directories.missing, survey.lost(), may_lack_journals))
             .and_then(|()| refuse_lost_journal(lost_journal));
@@ -77,8 +80,8 @@ pub(crate) async fn foresee(
 }
 
 /// Topics without any checkpoint: their newest records were in the journals.
-fn refuse_lost_journals(root: &Path, recovered: &Recovered, image: &MetadataImage) -> Result<(), StartError> {
-    if recovered.lacks_checkpoints() && !image.topics.is_empty() {
+fn refuse_lost_journals(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
+    if recovered.lacks_checkpoints() && has_had_topics {
         let what = "holds no checkpoint, but there are topics; restore its newest state, or the whole data directory as it \
                     was at one moment. With --accept-loss those begin anew that have no files yet";
         return Err(StartError(format!("{} {what}", root.display())));

@@ -44,7 +44,7 @@ impl Core {
     }
 
     /// Puts the image in force on every core, and then shows it to clients.
-    async fn publish(&self, (image, delta): NewImage) {
+    pub(super) async fn publish(&self, (image, delta): NewImage) {
         self.ask_all(|| Request::Apply(image.clone(), delta.clone())).await;
         *self.0.shown.borrow_mut() = image.clone();
         self.ask_all(|| Request::Show(image.clone())).await;

@@ -3,8 +3,10 @@
 //! Cores 0 to n−1 are shards, core n keeps the metadata. How a start goes: `data_dir.rs` claims the data directory; the
 //! metadata core (`start.rs`) reads the metadata log and has the shards read the journals; each shard (`takeover.rs`) takes
 //! over its logs durably; then the old files are given up, and the metadata core serves the controller (`metadata_core.rs`).
+//! In a cluster it has the metadata from the quorum instead, once it is registered there (`cluster.rs`).
 //! From then on the cores talk as `core.rs` has it.
 
+mod cluster;
 pub mod coordinators;
 pub(crate) mod core;
 mod data_dir;
@@ -17,6 +19,7 @@ mod start;
 mod strays;
 mod takeover;
 
+pub use self::cluster::{ClusterConfig, run_controller};
 pub use self::core::{Core, Message, Waiting, WeakCore};
 pub use crate::shard::disk_bound::MaxDisk;
 
@@ -27,7 +30,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use self::core::CoreState;
-use crate::accounts::Accounts;
+use crate::accounts::{Accounts, most_partitions, most_setting_bytes};
+use crate::controller::Bounds;
 use crate::io::local::Bell;
 use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io};
@@ -58,16 +62,27 @@ pub struct NodeConfig {
     /// Batches of at least so many bytes are written straight to their segment, and the journal names their place;
     /// `None` for never.
     pub past_journal_bytes: Option<usize>,
-    /// Growth of a coordinator's log after which its state is written anew, in bytes; none for the usual one.
+    /// Growth of a coordinator's log, or of the quorum's, after which its state is written anew, in bytes; none for the usual one.
     pub snapshot_after_bytes: Option<u64>,
     /// File descriptors that the process may have; `None` for as many as it likes. See
     /// [`log_descriptors`](crate::limits::log_descriptors).
     pub descriptors: Option<usize>,
     /// How much of the disk may be taken; `None` for all of it.
     pub max_disk: Option<MaxDisk>,
+    /// `None` for a broker that is alone.
+    pub cluster: Option<ClusterConfig>,
 }
 
 impl NodeConfig {
+    /// How much of the cluster it has memory for.
+    pub(super) fn bounds(&self) -> Bounds {
+        let of_shard = self.memory_bytes / self.shards as u64;
+        Bounds {
+            partitions: most_partitions(of_shard, self.shards),
+            setting_bytes: most_setting_bytes(of_shard, self.shards),
+        }
+    }
+
     /// What the files of all journals take.
     pub(super) fn all_journal_bytes(&self) -> u64 {
         self.journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
@@ -137,6 +152,8 @@ pub async fn start(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) -
         connection_bell: Bell::default(),
         accounts: Accounts::new(config.memory_bytes / config.shards as u64),
         failure: DiskFailure::default(),
+        member: RefCell::default(),
+        expelled: DiskFailure::default(),
     };
     let core = Core(Rc::new(state));
     if io.core() == config.shards {

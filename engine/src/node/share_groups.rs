@@ -19,7 +19,7 @@ use crate::io::{BYTES_PER_COST, Pace};
 use crate::limits::{SHARE_COORDINATOR_PATIENCE, SHARE_COORDINATOR_RETRY, SHARE_STATES_AT_ONCE};
 use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
-use crate::shard::message::{PartitionId, Request, SharesOf, owner};
+use crate::shard::message::{PartitionId, Request, SharesOf};
 
 /// Whether there are share groups.
 pub fn are_enabled(core: &Core) -> bool {
@@ -81,25 +81,22 @@ pub async fn load_anew(
     group: &str,
     partitions: impl Iterator<Item = (Uuid, i32)>,
 ) -> Result<(), Stopping> {
-    let shards = core.shards();
-    let mut ids: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();
-    for (topic_id, partition) in partitions {
+    let tell = |(topic_id, partition)| {
         let id = PartitionId { topic_id, partition };
-        ids.entry(owner(id, shards)).or_default().push(id);
-    }
-    let tell = |(shard, ids)| {
-        let of = SharesOf { group: group.to_owned(), ids };
-        core.request(shard, Request::ShareForget(of))
+        core.ask_leader(id, Request::ShareForget(SharesOf { group: group.to_owned(), ids: vec![id] }))
     };
-    let told: Vec<_> = ids.into_iter().map(tell).collect();
-    for told in told {
-        told.await.ok_or(Stopping)?;
+    let partitions: Vec<_> = partitions.collect();
+    for some in partitions.chunks(SHARE_STATES_AT_ONCE) {
+        for told in some.iter().copied().map(tell).collect::<Vec<_>>() {
+            // One that is not reached learns it when its next write is fenced.
+            told.await;
+        }
     }
     Ok(())
 }
 
 /// Asks the share coordinators about share partitions, many at once; gives one answer for each, in their order.
-/// While one is not ready, it is asked again if `patient`.
+/// If `patient`, they may be on other brokers, and one that is not ready is asked again.
 pub async fn ask_states(
     core: &Core,
     keys: &[SharePartitionKey],
@@ -112,8 +109,11 @@ pub async fn ask_states(
         let ask = |place: usize| {
             let key = &keys[place];
             let request = ShareRequest { key: key.clone(), action: action(place) };
-            let at = coordinators::partition(core, Kind::Share, &key.coordinator_key())?;
-            Ok(coordinators::ask_partition(core, at, coordinator::Request::Share(request)))
+            let key = key.coordinator_key();
+            if !patient {
+                coordinators::partition(core, Kind::Share, &key)?;
+            }
+            Ok(coordinators::ask_anywhere(core, Kind::Share, &key, coordinator::Request::Share(request)))
         };
         let places: Vec<usize> = (0..keys.len()).filter(|place| answers[*place].is_none()).collect();
         let may_retry = patient && core.io().now() < until;
@@ -126,7 +126,7 @@ pub async fn ask_states(
             }
             for (place, asked) in places.iter().zip(asked) {
                 let answer = match asked {
-                    Ok(asked) => match asked.answer().await? {
+                    Ok(asked) => match asked.await {
                         Reply::Share(reply) => Ok(reply),
                         Reply::Refused(error) => Err(error),
                         other => unreachable!("a coordinator answers what it is asked, not {other:?}"),

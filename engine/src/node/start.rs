@@ -7,9 +7,12 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use crate::link::frame::Sender;
 use crate::quorum::Quorum;
+use crate::quorum::member::Member;
 use crate::shard::message::owner;
 
 use super::core::{Core, Message, StartOf};
@@ -21,12 +24,16 @@ use super::losses::Losses;
 use super::meta_properties::Directories;
 use super::strays::{LostJournals, Places, Survey};
 use super::{StartError, identity};
-use crate::accounts::{most_partitions, most_setting_bytes};
-use crate::controller::Bounds;
 use crate::io::Class;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::reserve::Reserve;
 use crate::metadata::MetadataImage;
+
+/// Where a broker has its metadata from.
+enum Source {
+    Alone(Box<Quorum>),
+    Cluster(Rc<Member>, Sender),
+}
 
 /// The metadata core's side of the start.
 impl Core {
@@ -36,14 +43,19 @@ impl Core {
         for shard in 0..self.shards() {
             self.send(shard, Message::Ready(ready.clone()));
         }
-        let (quorum, image) = result?;
+        let (source, image) = result?;
         *self.0.shown.borrow_mut() = image;
         let core = self.clone();
-        self.0.io.spawn(Class::Foreground, async move { core.serve_controller(quorum).await });
+        self.0.io.spawn(Class::Foreground, async move {
+            match source {
+                Source::Alone(quorum) => core.serve_controller(*quorum).await,
+                Source::Cluster(member, _) => core.serve_member(member).await,
+            }
+        });
         Ok(())
     }
 
-    async fn start_all(&self) -> Result<(Quorum, Arc<MetadataImage>), StartError> {
+    async fn start_all(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
         config.max_disk.map_or(Ok(()), |most| most.check(config.all_journal_bytes())).map_err(StartError)?;
@@ -56,15 +68,12 @@ impl Core {
         let data_dir = find_metadata(io, data_dirs).await?;
         refuse_to_empty_metadata(data_dir, config)?;
         make_room_for_metadata(io, data_dir).await.map_err(StartError::io(data_dir.display()))?;
-        let mut quorum = Quorum::open(io.clone(), data_dir, config.settings.clone())
-            .await
-            .map_err(|error| StartError(error.to_string()))?;
-        let most = most_partitions(config.memory_bytes / config.shards as u64, config.shards);
-        let setting_bytes = most_setting_bytes(config.memory_bytes / config.shards as u64, config.shards);
-        quorum.bound(Bounds { partitions: most, setting_bytes });
-        let image = quorum.image();
-        warn_of_partitions(&image, most);
-        let mut directories = Directories::look(io, data_dirs, &image.cluster_id, config.node_id).await?;
+        let source = self.open_metadata(data_dir).await?;
+        let (cluster_id, sender) = match &source {
+            Source::Alone(quorum) => (quorum.image().cluster_id.clone(), None),
+            Source::Cluster(_, sender) => (sender.cluster_id.to_string(), Some(*sender)),
+        };
+        let mut directories = Directories::look(io, data_dirs, &cluster_id, config.node_id).await?;
         refuse_older_directories(io, &directories.older).await?;
         for data_dir in data_dirs {
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
@@ -81,6 +90,11 @@ impl Core {
             millis = io.now().since(started).as_millis() as u64,
             "journals are read"
         );
+        let image = match &source {
+            Source::Alone(quorum) => quorum.image(),
+            Source::Cluster(member, _) => self.register_in(member, &recovered).await?,
+        };
+        warn_of_partitions(&image, config.bounds().partitions);
         let cannot_look = "the data directories cannot be looked through";
         let survey = Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
         let losses = Losses::of(data_dir, config.node_id, &directories, &survey);
@@ -94,7 +108,7 @@ impl Core {
         };
         let places = survey.remove_strays(journals).await.map_err(StartError::io(cannot_look))?;
         directories.note_start(io, data_dirs).await;
-        self.hand_out(recovered, &image, &places, directories).await?;
+        self.hand_out(recovered, &image, &places, directories, sender).await?;
         // Held for as long as the process lives.
         let io_task = io.clone();
         io.spawn(Class::Background, async move {
@@ -103,7 +117,18 @@ impl Core {
                 io_task.sleep(std::time::Duration::from_secs(3600)).await;
             }
         });
-        Ok((quorum, image))
+        Ok((source, image))
+    }
+
+    async fn open_metadata(&self, data_dir: &Path) -> Result<Source, StartError> {
+        let config = self.config();
+        if let Some(cluster) = &config.cluster {
+            return self.join(cluster, data_dir).await.map(|(member, sender)| Source::Cluster(member, sender));
+        }
+        let quorum = Quorum::open(self.io().clone(), data_dir, config.settings.clone()).await;
+        let mut quorum = quorum.map_err(|error| StartError(error.to_string()))?;
+        quorum.bound(config.bounds());
+        Ok(Source::Alone(Box::new(quorum)))
     }
 
     /// Has the journals read, each by the core of its number, if there still is one.
@@ -136,6 +161,7 @@ impl Core {
         image: &Arc<MetadataImage>,
         places: &Places,
         mut directories: Directories,
+        sender: Option<Sender>,
     ) -> Result<(), StartError> {
         let shards = self.shards();
         let Recovered { logs, mut journals, is_unproved, clock_s, .. } = recovered;
@@ -152,6 +178,7 @@ impl Core {
             is_unproved,
             clock_s,
             places: places.of(shard, shards),
+            sender,
         };
         let mut starts: Vec<StartOf> = (0..shards).map(start).collect();
         // A core that takes over what others had writes more than it has kept room for.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use crate::shard::data_dirs::DataDirs;
+use crate::shard::replicas::Cluster;
 use crate::shard::{Shard, ShardStart};
 
 use super::StartError;
@@ -60,6 +61,10 @@ impl Core {
                     adopted?;
                     let shard = self.0.shard.borrow().clone().expect("the shard was adopted");
                     shard.run();
+                    if self.config().cluster.is_some() {
+                        let (core, shard) = (self.clone(), shard.clone());
+                        self.0.io.spawn(Class::Replication, async move { core.change_isrs(&shard).await });
+                    }
                     let core = self.clone();
                     self.0.io.spawn(Class::Foreground, async move { core.forward(&shard).await });
                     requests.into_iter().chain(early).for_each(|message| self.receive(message));
@@ -154,6 +159,7 @@ impl Core {
             journal_dir: config.journal_data_dir(io.core()),
             settings: config.settings.clone(),
             image: start.image.clone(),
+            cluster: start.sender.map(|own| Cluster::new(io, own, &config.settings)),
             shown: self.0.shown.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),

@@ -32,6 +32,13 @@ pub struct Founding {
 }
 fields!(Founding { cluster_id, voters });
 
+impl Founding {
+    /// Whether that very directory has a part in it.
+    pub fn names(&self, identity: &Identity) -> bool {
+        self.voters.get(&identity.node_id) == Some(&identity.directory_id)
+    }
+}
+
 /// What a listed node tells another (F1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
@@ -55,7 +62,7 @@ pub enum Wait {
     Unheard(Vec<i32>),
     /// That node was started with another list.
     OtherList(i32, BTreeSet<i32>),
-    /// The cluster was founded with another directory of this node, which joins as a learner (F5).
+    /// The cluster was founded with another directory of this node, and this one joins without a vote (F5).
     FoundedWithout(Founding),
     /// All are there, and it is under way.
     Round,
@@ -74,7 +81,7 @@ impl std::fmt::Display for Wait {
             }
             Wait::FoundedWithout(founding) => write!(
                 f,
-                "cluster {} was founded with another data directory of this node, and this one has no vote; is the disk mounted?",
+                "cluster {} was founded with another data directory of this node, and this one joins without a vote; if its disk is only not mounted, stop it and mount that",
                 founding.cluster_id
             ),
             Wait::Round => write!(f, "the cluster is being founded"),
@@ -195,7 +202,7 @@ impl Founder {
     }
 
     fn is_named_in(&self, founding: &Founding) -> bool {
-        founding.voters.get(&self.identity.node_id) == Some(&self.identity.directory_id)
+        founding.names(&self.identity)
     }
 
     fn unheard(&self) -> Vec<i32> {
@@ -223,7 +230,7 @@ impl Founder {
     pub fn is_doomed(&self) -> bool {
         let Some(founding) = &self.holds else { return false };
         let is_lost = |hello: &&Hello| {
-            let is_named = founding.voters.get(&hello.identity.node_id) == Some(&hello.identity.directory_id);
+            let is_named = founding.names(&hello.identity);
             hello.echo == Some(self.nonce) && !(is_named && hello.founding.as_ref().is_none_or(|held| held == founding))
         };
         let left = founding.voters.len() - self.heard.values().filter(is_lost).count();

@@ -1,8 +1,8 @@
-//! The metadata core of a node that is a listed controller and a broker: it founds the cluster or finds its founding, votes, applies
-//! what is committed, and keeps its broker registered.
+//! The metadata core of a node of a cluster: it founds the cluster or joins it, follows the metadata, votes if it is a voter, and keeps
+//! its broker registered.
 //!
-//! Two tasks. One goes round: take what has come ([`super::message`]), let time pass, decide ([`super::active`]), write and send
-//! ([`super::voter`]), apply. The other sends the broker's heartbeats, which wait for no disk.
+//! Three tasks. One goes round ([`super::round`]) and may wait for the disk. The others never do: one sends the node's beats, the other
+//! its requests to the controller ([`super::forwarder`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,30 +15,28 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::active::{Active, Asked, turn_away};
-use super::founding::{Founder, Hello, Identity};
-use super::message::Message;
+use super::forwarder::{Forwarder, Heard};
+use super::founding::{Founding, Identity};
+pub use super::message::Lease;
+use super::message::{Beat, Message, Word};
 use super::raft_log::{Note, RaftLog};
-use super::voter::Voter;
-use crate::controller::brokers::Registration;
-use crate::controller::sessions::{Heartbeat, Sessions, Timing};
-use crate::controller::{Controller, ControllerReply, ControllerRequest};
+use super::round::Round;
+use crate::controller::brokers::{Doubts, Registration};
+use crate::controller::sessions::{Heartbeat, Timing};
+use crate::controller::{Bounds, ControllerReply, ControllerRequest};
 use crate::io::local::{self, Bell};
-use crate::io::{Instant, Io};
+use crate::io::{Instant, Io, Stream};
+use crate::link::connection::Route;
 use crate::link::frame::Sender;
-use crate::link::peers::{Event, FRAME_BYTES, Peers};
+use crate::link::peers::{Event, Peers};
 use crate::metadata::brokers::Broker;
-use crate::metadata::{MetadataImage, Settings, random_id};
+use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
 
-/// The longest time between two rounds.
-const ROUND: Duration = Duration::from_millis(10);
-/// Between two hellos while the node is blank.
-const HELLO_PAUSE: Duration = Duration::from_millis(50);
-/// How often it is said what a founding or a registration waits for.
-const REMINDER: Duration = Duration::from_secs(10);
+/// Between two beats while the broker waits for its registration; and between two looks at open requests.
+const SOON: Duration = Duration::from_millis(50);
 /// What comes while so much is unread is dropped: all of it is sent again.
-const UNREAD_BYTES: usize = 2 * FRAME_BYTES;
+const UNREAD_BYTES: usize = 32 << 20;
 const UNREAD_EVENTS: usize = 10_000;
 
 /// What a member is started with.
@@ -46,37 +44,112 @@ const UNREAD_EVENTS: usize = 10_000;
 pub struct MemberConfig {
     /// Where its log is.
     pub directory: PathBuf,
-    /// All controllers, itself among them, with the addresses on which they listen. Once the cluster is founded these are hints (F7).
-    pub controllers: BTreeMap<i32, SocketAddr>,
-    /// Its broker: id, endpoints, rack and shards.
-    pub broker: Broker,
-    /// Its static settings.
+    /// The controllers that found the cluster, as `HOST:PORT`. Afterwards these are hints where to find it (F7).
+    pub controllers: BTreeMap<i32, String>,
+    /// Where it listens for other nodes.
+    pub listen: SocketAddr,
+    /// Its static settings, with its id.
     pub settings: Arc<Settings>,
     /// Those of the cluster.
     pub timing: Timing,
+    /// What it allows as the controller.
+    pub bounds: Bounds,
+    /// Growth of the log after which a snapshot takes its place, in bytes; `None` for the usual one.
+    pub snapshot_after_bytes: Option<u64>,
+}
+
+/// Who a node is, once it has a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Joined {
+    /// What its frames say.
+    pub sender: Sender,
+    /// The id of the data directory with its metadata log.
+    pub directory_id: Uuid,
+    /// The processes that this has had: the last one that was registered, and all since.
+    incarnations: Vec<Uuid>,
+}
+
+/// What a member has for the shards of its node.
+pub enum News {
+    /// Until when they may take themselves for alive.
+    Lease(Lease),
+    /// A connection from a shard of another node.
+    Stream(Sender, Route, Stream),
 }
 
 /// A core's handle to its member.
 #[derive(Default)]
 pub struct Member {
+    joined: RefCell<Option<Joined>>,
     image: RefCell<Arc<MetadataImage>>,
-    is_active: Cell<bool>,
-    /// Zero until it holds a founding.
-    cluster_id: Cell<Uuid>,
-    /// When its last round began.
-    round_began: Cell<Instant>,
-    asked: RefCell<VecDeque<Asked>>,
+    /// What has changed since the last image that was taken; `None` while nobody takes any.
+    delta: RefCell<Option<MetadataDelta>>,
+    /// The offset of the image that clients see, likewise.
+    shown: Cell<Option<i64>>,
+    pub(super) is_active: Cell<bool>,
+    /// Rings when it has joined, has a new image, or hears the controller.
+    changed: Bell,
+    listener: RefCell<Option<Box<dyn Fn(News)>>>,
+
+    pub(super) round_began: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
     unread_bytes: Cell<usize>,
-    /// Rings when something is asked, or has come.
-    bell: Bell,
+    /// Rings when something has come for the round.
+    pub(super) bell: Bell,
+
+    registration: RefCell<Option<Registration>>,
+    is_ready: Cell<bool>,
+    is_stopping: Cell<bool>,
+    has_had_lease: Cell<bool>,
+    /// See [`Beat::receiving`].
+    receiving: Cell<Option<(u64, u32)>>,
     /// The last nonce of each voter.
     nonces: RefCell<BTreeMap<i32, u64>>,
-    /// Rings when a heartbeat is not to wait for its time.
-    heartbeat_bell: Bell,
+    /// Rings when a beat is not to wait for its time.
+    beat_bell: Bell,
+
+    controller: Cell<Option<Heard>>,
+    forwarder: RefCell<Forwarder>,
+    forward_bell: Bell,
 }
 
 impl Member {
+    /// Takes part in the cluster until it cannot any more.
+    ///
+    /// # Errors
+    /// Why not, as a sentence for the operator. The process has to end.
+    pub async fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> io::Result<()> {
+        let (mut log, lone) = RaftLog::open(&io, &config.directory).await?;
+        if let Some(image) = lone {
+            convert(&io, &mut log, &image, &config).await?;
+        }
+        let identity = identity(&io, &mut log, &config).await?;
+        let (node_id, directory_id, incarnation) =
+            (identity.node_id, identity.directory_id, random_id(&mut || io.random_u64()));
+        log.keep(vec![Note::Started(incarnation)]).await?;
+        let cluster_id = log.kept().founding.as_ref().map(|founding| founding.cluster_id).unwrap_or_default();
+        let own = Sender { cluster_id, cluster_epoch: 0, node_id, incarnation };
+        let listener = io.listen(config.listen).await.map_err(|error| {
+            io::Error::other(format!(
+                "cannot listen for other nodes on {}: {error}; see --cluster-listen",
+                config.listen
+            ))
+        })?;
+        let (member, of_peers) = (self.clone(), io.clone());
+        let peers = Peers::start(&io, own, listener, move |event| member.receive(&of_peers, event));
+        let mut round = Round::new(&self, &io, &config, &peers, identity, &log);
+        round.found(&mut log).await?;
+        let incarnations = log.kept().incarnations.clone();
+        self.joined.replace(Some(Joined { sender: peers.own(), directory_id, incarnations }));
+        self.changed.ring();
+        or(round.go_on(log), or(self.beat(&io, &config, &peers), self.forward(&io, &peers))).await
+    }
+
+    /// Completes when it has a cluster.
+    pub async fn joined(&self) -> Joined {
+        self.changed.until(|| self.joined.borrow().clone()).await
+    }
+
     /// What it has applied; all of it is committed.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
@@ -87,62 +160,110 @@ impl Member {
         self.is_active.get()
     }
 
-    /// Asks it as the controller. The reply is NOT_CONTROLLER unless it is the active one, and REQUEST_TIMED_OUT if it has ceased to be
-    /// so and nobody knows what became of the request.
-    pub fn ask(&self, request: ControllerRequest) -> local::Receiver<ControllerReply> {
-        let (sender, receiver) = local::oneshot();
-        self.asked.borrow_mut().push_back((request, sender));
-        self.bell.ring();
-        receiver
+    /// Asks the controller, wherever that is. The reply is REQUEST_TIMED_OUT if none has answered; the change may be made all the same.
+    pub fn ask(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
+        self.forward_bell.ring();
+        self.forwarder.borrow_mut().ask(io.now(), request)
     }
 
-    /// Takes part in the cluster until it cannot any more.
-    ///
-    /// # Errors
-    /// Why not, as a sentence for the operator. The process has to end.
-    pub async fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> io::Result<()> {
-        let mut log = RaftLog::open(&io, &config.directory).await?;
-        let identity = identity(&io, &mut log, &config).await?;
-        let incarnation = random_id(&mut || io.random_u64());
-        log.keep(vec![Note::Started(incarnation)]).await?;
-        let registration = Registration {
-            broker: Broker { incarnation, ..config.broker.clone() },
-            directories: [(identity.directory_id, log.kept().incarnations.clone())].into(),
-            unproved: BTreeSet::new(),
-            is_disk_replaced: false,
-        };
-        let cluster_id = log.kept().founding.as_ref().map(|founding| founding.cluster_id).unwrap_or_default();
-        let own = Sender { cluster_id, cluster_epoch: 0, node_id: identity.node_id, incarnation };
-        let listener = io.listen(config.controllers[&own.node_id]).await?;
-        let member = self.clone();
-        let peers = Peers::start(&io, own, listener, &config.controllers, move |event| member.receive(event));
-        let founder = Founder::new(identity, log.kept().founding.clone(), &mut || io.random_u64());
-        let mut task = Task {
-            member: &self,
-            io: &io,
-            config: &config,
-            peers: &peers,
-            founder,
-            next_hello: io.now(),
-            next_reminder: io.now() + REMINDER,
-        };
-        task.found(&mut log).await?;
-        self.cluster_id.set(peers.own().cluster_id);
-        or(task.vote(Voter::new(&io, log)), self.beat(&io, &config, &peers, &registration)).await
+    /// Registers the node's broker, fenced. Gives an image with that: it has all that any process of this node has known.
+    pub async fn register(&self, broker: Broker, doubts: Doubts, is_disk_replaced: bool) -> Arc<MetadataImage> {
+        let Joined { sender, directory_id, incarnations } = self.joined().await;
+        let broker = Broker { id: sender.node_id, incarnation: sender.incarnation, ..broker };
+        let directories = [(directory_id, incarnations)].into();
+        self.registration.replace(Some(Registration { broker, directories, doubts, is_disk_replaced }));
+        self.beat_bell.ring();
+        self.changed.until(|| self.is_registered().then(|| self.image())).await
     }
 
-    fn receive(&self, event: Event<Message>) {
-        let bytes = match &event {
-            Event::Message(_, Message::Hello(_), bytes) => *bytes,
-            Event::Message(from, ..) if from.cluster_id != self.cluster_id.get() || from.cluster_id.is_zero() => return,
-            Event::Message(from, Message::Nonce(nonce), _) => {
-                if self.nonces.borrow_mut().insert(from.node_id, *nonce) != Some(*nonce) {
-                    self.heartbeat_bell.ring();
-                }
-                return;
+    /// From now on [`Member::next_image`] tells what differs from the present image, and replies wait for [`Member::on_shown`].
+    pub(crate) fn begin_to_publish(&self) -> Arc<MetadataImage> {
+        self.delta.replace(Some(MetadataDelta::default()));
+        self.shown.set(Some(self.image().offset));
+        self.image()
+    }
+
+    /// The newest image, once clients see an older one.
+    pub(crate) async fn next_image(&self) -> NewImage {
+        let image = self.changed.until(|| Some(self.image()).filter(|image| image.offset > self.shown())).await;
+        (image, Arc::new(self.delta.replace(Some(MetadataDelta::default())).expect("it has begun to publish")))
+    }
+
+    /// Clients see the image with that offset.
+    pub(crate) fn on_shown(&self, offset: i64) {
+        self.shown.set(Some(offset));
+        self.ring_all();
+    }
+
+    /// From now on shards are told.
+    pub(crate) fn tell(&self, listener: impl Fn(News) + 'static) {
+        self.listener.replace(Some(Box::new(listener)));
+    }
+
+    /// The broker has opened its logs. Completes when its clients see it unfenced.
+    pub async fn be_ready(&self) {
+        self.is_ready.set(true);
+        self.beat_bell.ring();
+        self.changed.until(|| (self.has_had_lease.get() && self.shown() >= self.image().offset).then_some(())).await;
+    }
+
+    /// The broker is about to stop. Completes when others lead what they can.
+    pub async fn hand_over(&self) {
+        self.is_stopping.set(true);
+        self.beat_bell.ring();
+        let id = self.joined().await.sender.node_id;
+        let is_out = || {
+            let image = self.image();
+            let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
+            image.is_fenced(id) && self.shown() >= image.offset && states.all(|state| state.leader != id)
+        };
+        self.changed.until(|| is_out().then_some(())).await;
+    }
+
+    fn shown(&self) -> i64 {
+        self.shown.get().unwrap_or_else(|| self.image().offset)
+    }
+
+    fn ring_all(&self) {
+        [&self.changed, &self.beat_bell, &self.forward_bell].into_iter().for_each(Bell::ring);
+    }
+
+    pub(super) fn is_registered(&self) -> bool {
+        let own = self.joined.borrow().as_ref().map(|joined| joined.sender);
+        own.is_some_and(|own| self.image().incarnation(own.node_id) == Some(own.incarnation))
+    }
+
+    /// When it has last heard the active controller.
+    pub(super) fn controller_heard(&self) -> Option<Instant> {
+        self.controller.get().map(|heard| heard.at)
+    }
+
+    /// The round has a newer image.
+    pub(super) fn set_image(&self, image: Arc<MetadataImage>, delta: MetadataDelta) {
+        self.delta.borrow_mut().iter_mut().for_each(|all| all.add(&delta));
+        self.image.replace(image);
+        self.ring_all();
+    }
+
+    pub(super) fn set_receiving(&self, receiving: Option<(u64, u32)>) {
+        if self.receiving.replace(receiving) != receiving {
+            self.beat_bell.ring();
+        }
+    }
+
+    fn receive(&self, io: &Io, event: Event<Message>) {
+        let cluster_id = self.joined.borrow().as_ref().map(|joined| joined.sender.cluster_id);
+        let bytes = match event {
+            Event::Message(_, Message::Hello(_) | Message::Welcome(_), bytes) => bytes,
+            Event::Message(from, ..) if Some(from.cluster_id) != cluster_id => return,
+            Event::Message(from, Message::Word(word), _) => return self.hear(io, from.node_id, word),
+            Event::Message(_, Message::Reply(number, offset, reply), _) => {
+                self.forwarder.borrow_mut().on_reply(number, offset, reply);
+                return self.forward_bell.ring();
             }
-            Event::Message(_, _, bytes) => *bytes,
+            Event::Message(_, _, bytes) => bytes,
             Event::Refused(_) => 0,
+            Event::Stream(from, route, stream) => return self.pass_on(News::Stream(from, route, stream)),
         };
         if self.unread_bytes.get() < UNREAD_BYTES && self.events.borrow().len() < UNREAD_EVENTS {
             self.unread_bytes.update(|unread| unread + bytes);
@@ -151,58 +272,110 @@ impl Member {
         }
     }
 
-    fn take_events(&self) -> VecDeque<Event<Message>> {
+    fn pass_on(&self, news: News) {
+        if let Some(listener) = &*self.listener.borrow() {
+            listener(news);
+        }
+    }
+
+    fn hear(&self, io: &Io, node_id: i32, Word { term, nonce, lease }: Word) {
+        let before = self.controller.get();
+        if before.is_some_and(|before| before.term > term) {
+            return;
+        }
+        self.controller.set(Some(Heard { node_id, term, at: io.now() }));
+        if self.nonces.borrow_mut().insert(node_id, nonce) != Some(nonce) {
+            self.ring_all();
+        }
+        if let Some(lease) = lease {
+            self.pass_on(News::Lease(lease));
+            self.has_had_lease.set(true);
+            self.changed.ring();
+        }
+    }
+
+    pub(super) fn take_events(&self) -> VecDeque<Event<Message>> {
         self.unread_bytes.set(0);
         self.events.take()
     }
 
-    /// Sends each voter the broker's heartbeats, and its registration until it has applied that.
-    async fn beat(
-        &self,
-        io: &Io,
-        config: &MemberConfig,
-        peers: &Peers<Message>,
-        registration: &Registration,
-    ) -> io::Result<()> {
-        let Broker { id: broker, incarnation, .. } = registration.broker;
+    /// Sends each voter the node's beats, and the broker's registration until it has applied that.
+    async fn beat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
+        let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
         loop {
-            let (seen, is_ready) = (self.heartbeat_bell.rings(), self.image().incarnation(broker) == Some(incarnation));
-            if was_registered && !is_ready {
-                return Err(io::Error::other(format!(
-                    "another process has registered as broker {broker}; each needs an id of its own"
-                )));
+            let (seen, image, is_registered) = (self.beat_bell.rings(), self.image(), self.is_registered());
+            if was_registered && !is_registered {
+                let why =
+                    format!("this process is broker {broker} no more: another one has that id, or it was unregistered");
+                return Err(io::Error::other(why));
             }
-            was_registered = is_ready;
+            was_registered = is_registered;
             // One that cannot write applies nothing any more: it is to be fenced, and given no partition to lead.
             let is_stuck = io.now().since(self.round_began.get()) > config.timing.lease;
-            if is_stuck {
-                self.is_active.set(false);
-                turn_away(&mut self.asked.borrow_mut());
-            }
-            for voter in config.controllers.keys().filter(|_| !is_stuck) {
-                let nonce = self.nonces.borrow().get(voter).copied();
-                let echo = nonce.unwrap_or(0);
-                peers.send(
-                    *voter,
-                    Message::Heartbeat(Heartbeat { broker, incarnation, echo, is_ready, is_stopping: false }),
-                );
-                if nonce.is_some() && !is_ready {
-                    peers.send(*voter, Message::Register(registration.clone(), echo));
+            self.is_active.update(|is_active| is_active && !is_stuck);
+            let registration = self.registration.borrow().clone().filter(|_| !is_registered);
+            let voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
+            for voter in voters.into_iter().filter(|_| !is_stuck) {
+                let echo = self.nonces.borrow().get(&voter).copied();
+                let (is_ready, is_stopping) = (self.is_ready.get(), self.is_stopping.get());
+                let heartbeat = Heartbeat { broker, incarnation, echo: echo.unwrap_or(0), is_ready, is_stopping };
+                let beat = Beat {
+                    sent: io.now(),
+                    directory_id,
+                    applied: image.offset,
+                    shown: self.shown(),
+                    receiving: self.receiving.get(),
+                    heartbeat: is_registered.then_some(heartbeat),
+                };
+                peers.send(voter, Message::Beat(beat));
+                if let Some((registration, echo)) = registration.clone().zip(echo) {
+                    peers.send(voter, Message::Register(Box::new(registration), echo));
                 }
             }
-            let pause = if is_ready { config.timing.heartbeat } else { HELLO_PAUSE };
-            or(self.heartbeat_bell.rung_since(seen), io.sleep(pause)).await;
+            let pause = if registration.is_some() { SOON } else { config.timing.heartbeat };
+            or(self.beat_bell.rung_since(seen), io.sleep(pause)).await;
+        }
+    }
+
+    async fn forward(&self, io: &Io, peers: &Peers<Message>) -> io::Result<()> {
+        loop {
+            let (seen, controller) = (self.forward_bell.rings(), self.controller.get());
+            let asks = self.forwarder.borrow_mut().turn(io.now(), controller, self.shown());
+            if let Some(Heard { node_id, .. }) = controller {
+                asks.into_iter().for_each(|ask| peers.send(node_id, Message::Ask(ask)));
+            }
+            let is_idle = self.forwarder.borrow().is_idle();
+            match is_idle {
+                true => self.forward_bell.rung_since(seen).await,
+                false => or(self.forward_bell.rung_since(seen), io.sleep(SOON)).await,
+            }
         }
     }
 }
 
+/// Makes the log of a broker that was alone that of a cluster with one voter, all at once.
+async fn convert(io: &Io, log: &mut RaftLog, image: &MetadataImage, config: &MemberConfig) -> io::Result<()> {
+    let (node_id, directory) = (config.settings.node_id, config.directory.display());
+    if !config.controllers.keys().eq([&node_id]) {
+        return Err(io::Error::other(format!(
+            "{directory} is that of a broker that was alone; start it with --controllers {node_id}@HOST:PORT and no others, which \
+             get their votes afterwards, or empty it to join another cluster"
+        )));
+    }
+    let cluster_id = image.cluster_id.parse().map_err(|_| io::Error::other(format!("{directory} names no cluster")))?;
+    let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), list: [node_id].into() };
+    let founding = Founding { cluster_id, voters: [(node_id, identity.directory_id)].into() };
+    log.begin_with(identity, founding, image).await?;
+    tracing::info!("this broker was alone, and is the one voter of a cluster from now on");
+    Ok(())
+}
+
 /// Rule F0: what the directory says of itself, which is durable before anything is sent.
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
-    let (node_id, list) = (config.broker.id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
+    let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();
     let refusal = match log.kept().identity.clone() {
-        _ if !list.contains(&node_id) => format!("node {node_id} is not among the controllers {list:?}"),
         Some(kept) if kept.node_id != node_id => {
             format!("{directory} is that of node {}, and this is node {node_id}", kept.node_id)
         }
@@ -217,153 +390,4 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
         }
     };
     Err(io::Error::other(refusal))
-}
-
-/// The task that goes round.
-struct Task<'a> {
-    member: &'a Member,
-    io: &'a Io,
-    config: &'a MemberConfig,
-    peers: &'a Peers<Message>,
-    founder: Founder,
-    next_hello: Instant,
-    next_reminder: Instant,
-}
-
-impl Task<'_> {
-    /// Until the log has a founding.
-    async fn found(&mut self, log: &mut RaftLog) -> io::Result<()> {
-        while log.kept().founding.is_none() {
-            let seen = self.member.bell.rings();
-            turn_away(&mut self.member.asked.borrow_mut());
-            self.founder.found(&mut || self.io.random_u64());
-            for event in self.member.take_events() {
-                if let Event::Message(from, Message::Hello(hello), _) = event {
-                    self.hear(from, hello);
-                }
-            }
-            if let Some(founding) = self.founder.founding() {
-                log.keep(vec![Note::Founding(founding.clone())]).await?;
-                tracing::info!(cluster_id = %founding.cluster_id, "the cluster is founded");
-                self.peers.set_own(Sender { cluster_id: founding.cluster_id, ..self.peers.own() });
-            }
-            self.say_hello(HELLO_PAUSE);
-            self.remind(|founder| founder.waits_for().map(|wait| wait.to_string()));
-            or(self.member.bell.rung_since(seen), self.io.sleep(ROUND)).await;
-        }
-        Ok(())
-    }
-
-    async fn vote(&mut self, mut voter: Voter) -> io::Result<()> {
-        let (io, own) = (self.io, self.peers.own());
-        let sessions = Sessions::new(io.now(), self.config.timing);
-        let mut active = Active::new(io, Controller::new(self.config.settings.clone()), sessions);
-        let (mut heard, mut announced) = (BTreeMap::new(), None);
-        loop {
-            let seen = self.member.bell.rings();
-            self.member.round_began.set(io.now());
-            for event in self.member.take_events() {
-                self.take(event, &mut voter, &mut active, &mut heard)?;
-            }
-            voter.tick();
-            self.advance(&mut voter, &mut active).await?;
-            let mut asked = self.member.asked.take();
-            active.decide(own.cluster_id, &mut asked, |data| voter.propose(data)).await;
-            asked.into_iter().rev().for_each(|left| self.member.asked.borrow_mut().push_front(left));
-            for (broker, why) in active.turned_away.drain(..) {
-                self.peers.send(broker, Message::NotRegistered(why.into()));
-            }
-            let nonce = active.sessions.nonce();
-            if let Some(nonce) = nonce.filter(|_| std::mem::replace(&mut announced, nonce) != nonce) {
-                self.config.controllers.keys().for_each(|broker| self.peers.send(*broker, Message::Nonce(nonce)));
-            }
-            self.advance(&mut voter, &mut active).await?;
-            self.say_hello(self.config.timing.heartbeat);
-            or(self.member.bell.rung_since(seen), io.sleep(ROUND)).await;
-        }
-    }
-
-    /// `heard` has the last process of each node that has said anything.
-    fn take(
-        &mut self,
-        event: Event<Message>,
-        voter: &mut Voter,
-        active: &mut Active,
-        heard: &mut BTreeMap<i32, Sender>,
-    ) -> io::Result<()> {
-        let image = active.image().clone();
-        let (from, message) = match event {
-            Event::Message(from, message, _) => (from, message),
-            Event::Refused(node) => {
-                voter.on_dead(node);
-                heard
-                    .get(&node)
-                    .into_iter()
-                    .for_each(|last| active.sessions.on_refused(&image, node, last.incarnation));
-                return Ok(());
-            }
-        };
-        if from.cluster_id == self.member.cluster_id.get() {
-            heard.insert(from.node_id, from);
-        }
-        match message {
-            Message::Hello(hello) => self.hear(from, hello),
-            Message::Raft(message) => voter.step(from.node_id, message)?,
-            Message::Heartbeat(heartbeat) => {
-                active.sessions.on_heartbeat(self.io.now(), &image, heartbeat);
-                active
-                    .sessions
-                    .nonce()
-                    .into_iter()
-                    .for_each(|nonce| self.peers.send(from.node_id, Message::Nonce(nonce)));
-            }
-            Message::Register(registration, echo) => {
-                drop(active.registrations.insert(from.node_id, (registration, echo)))
-            }
-            Message::NotRegistered(why) => {
-                self.remind(|_| Some(format!("this broker is not registered yet: {}", String::from_utf8_lossy(&why))));
-            }
-            Message::Nonce(_) => unreachable!("that is for the heartbeats"),
-        }
-        Ok(())
-    }
-
-    /// Has written and sent what Raft wants, and shows what that commits.
-    async fn advance(&mut self, voter: &mut Voter, active: &mut Active) -> io::Result<()> {
-        for entry in voter.advance(|to, message| self.peers.send(to, Message::Raft(message))).await? {
-            active.apply(entry.index, entry.data)?;
-        }
-        let own = self.peers.own();
-        let before = self.member.image.replace(active.image().clone());
-        self.member.is_active.set(voter.active_term().is_some());
-        active.set_term(voter.active_term());
-        let is_registered = |image: &MetadataImage| image.incarnation(own.node_id) == Some(own.incarnation);
-        if is_registered(active.image()) && !is_registered(&before) {
-            self.member.heartbeat_bell.ring();
-            voter.log().keep(vec![Note::Registered(own.incarnation)]).await?;
-        }
-        Ok(())
-    }
-
-    fn hear(&mut self, from: Sender, hello: Hello) {
-        if hello.identity.node_id == from.node_id {
-            self.founder.on_hello(hello, &mut || self.io.random_u64());
-        }
-    }
-
-    /// One that holds the founding goes on with that: it offers it, and a new disk learns by it that it has come too late.
-    fn say_hello(&mut self, pause: Duration) {
-        if self.io.now() >= self.next_hello {
-            self.next_hello = self.io.now() + pause;
-            let others = self.config.controllers.keys().filter(|id| **id != self.config.broker.id);
-            others.for_each(|to| self.peers.send(*to, Message::Hello(self.founder.hello(*to))));
-        }
-    }
-
-    fn remind(&mut self, sentence: impl FnOnce(&Founder) -> Option<String>) {
-        if self.io.now() >= self.next_reminder {
-            self.next_reminder = self.io.now() + REMINDER;
-            sentence(&self.founder).into_iter().for_each(|sentence| tracing::warn!("{sentence}"));
-        }
-    }
 }

@@ -4,13 +4,17 @@
 //! metadata log. One voter so far: durable here is committed. Knows no cores: whoever asked publishes the image
 //! to all of them before the replies go out.
 //!
-//! That is [`Quorum`], which every broker runs. [`member`] does the same among several nodes, by Raft; only simulations run it yet.
+//! That is [`Quorum`], which a broker runs that is alone. [`member`] does the same among several nodes, by Raft.
 
 mod active;
+mod desk;
+mod fields;
+mod forwarder;
 pub mod founding;
 pub mod member;
 mod message;
 mod raft_log;
+mod round;
 mod voter;
 
 use std::io;
@@ -27,6 +31,8 @@ use crate::metadata::image::ApplyError;
 use crate::metadata::records::{self, RecordError};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::{ErrorCode, Refusal};
+
+pub(crate) use raft_log::committed_records;
 
 /// The directory of the metadata log in the data directory. No topic can have such a name.
 pub(crate) const METADATA_DIRECTORY: &str = "@metadata";
@@ -60,6 +66,9 @@ pub(crate) enum QuorumError {
         /// What it has.
         found: usize,
     },
+    /// It is not alone.
+    #[error("{0} is that of a node of a cluster; start it with --controllers")]
+    OfCluster(PathBuf),
     /// The cluster could not be founded.
     #[error("{path}: {source}")]
     Found {
@@ -89,6 +98,9 @@ impl Quorum {
         let (log, recovered) = MetadataLog::open(&io, &path).await?;
         for repair in &recovered.repairs {
             tracing::warn!("{repair}");
+        }
+        if raft_log::are_notes(&recovered.batches) {
+            return Err(QuorumError::OfCluster(path));
         }
         let mut controller = Controller::new(settings);
         for batch in recovered.batches {

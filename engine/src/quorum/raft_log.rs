@@ -2,24 +2,56 @@
 //!
 //! All of it is notes, appended to the two mirrors of a [`MetadataLog`]: an entry of an index that there is already stands for a cut
 //! there. So nothing is written over, and a vote is as safe from damage as an entry. The invariant: every prefix of the notes is a
-//! state that Raft may start from. All entries are in memory; there are no snapshots yet.
+//! state that Raft may start from. When the entries have grown a snapshot takes their place, in new files. Those
+//! behind it are all in memory.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::founding::{Founding, Identity};
+use super::message::SnapshotPart;
+use super::snapshot_batches;
 use crate::io::Io;
 use crate::io::fault::despite_lacks;
 use crate::link::field::{Encoder, Field, variants};
-use crate::log::metadata_log::{MAX_BATCH_BYTES, MetadataLog};
+use crate::log::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog};
+use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::Uuid;
 
 /// The most that an entry holds, in bytes.
 pub(super) const ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
+
+/// The term of every batch of notes. Those of a broker that is alone have 0, and hold records.
+const NOTES: i32 = 1;
+/// The newest entries before a snapshot stay in memory, for who is only a little behind: this part of what makes one due.
+const PART_KEPT: u64 = 4;
+/// Between two tries to write a snapshot that there is no doing without.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Whether these are of a node of a cluster.
+pub(super) fn are_notes(batches: &[Batch]) -> bool {
+    batches.first().is_some_and(|first| first.term == NOTES)
+}
+
+/// The records of a metadata log of either kind that are known to be committed, each run of them with its index and term.
+///
+/// # Errors
+/// If a newer version has written it.
+pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u64), Bytes)>> {
+    if !are_notes(&batches) {
+        return Ok(batches.into_iter().map(|batch| ((batch.index as u64, 0), batch.payload)).collect());
+    }
+    let Kept { base, snapshot, entries, hard_state, .. } = Kept::of(batches)?;
+    let entries = entries.into_iter().take_while(|entry| entry.index <= hard_state.commit);
+    let entries = entries.map(|entry| ((entry.index, entry.term), entry.data));
+    Ok(snapshot.into_iter().map(|records| (base, records)).chain(entries).collect())
+}
 
 /// One thing that is kept.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,6 +66,9 @@ pub(super) enum Note {
     /// Term, vote, and an index that is committed and among the notes before.
     Vote(u64, u64, u64),
     Entry(Entry),
+    /// The entries up to that index, of that term, are gone; the records of their image follow.
+    Snapshot(u64, u64),
+    Records(Bytes),
 }
 variants!(Note {
     1 => Identity(identity),
@@ -42,11 +77,13 @@ variants!(Note {
     4 => Registered(incarnation),
     5 => Vote(term, vote, commit),
     6 => Entry(entry),
+    7 => Snapshot(index, term),
+    8 => Records(records),
 });
 
 impl Field for Entry {
     fn put(&self, out: &mut Encoder) {
-        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "voters do not change yet");
+        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "voters follow the image");
         ((self.term, self.index), self.data.clone()).put(out);
     }
 
@@ -64,11 +101,33 @@ pub(super) struct Kept {
     /// The last process that is known to be registered, and all since.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
-    /// From index 1 on.
+    /// Index and term of the entry before the first.
+    base: (u64, u64),
     entries: Vec<Entry>,
+    /// The records of the snapshot, until they are taken.
+    snapshot: Vec<Bytes>,
+    /// What its records take, and the entries since, in bytes.
+    snapshot_bytes: u64,
+    grown_bytes: u64,
 }
 
 impl Kept {
+    fn of(batches: Vec<Batch>) -> io::Result<Kept> {
+        let mut kept = Kept::default();
+        for mut batch in batches {
+            let read = (0..batch.count).try_for_each(|_| kept.add(Note::get(&mut batch.payload)?));
+            if read.is_none() || !batch.payload.is_empty() {
+                let why = "the metadata log holds what this version of Corelog does not know";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+        }
+        Ok(kept)
+    }
+
+    fn last_index(&self) -> u64 {
+        self.base.0 + self.entries.len() as u64
+    }
+
     /// `None` if no member writes that after what it has.
     fn add(&mut self, note: Note) -> Option<()> {
         match note {
@@ -77,19 +136,50 @@ impl Kept {
             Note::Started(incarnation) => self.incarnations.push(incarnation),
             Note::Registered(incarnation) => self.incarnations = vec![incarnation],
             Note::Vote(term, vote, commit) => {
-                (term >= self.hard_state.term && commit <= self.entries.len() as u64).then_some(())?;
+                (term >= self.hard_state.term && commit <= self.last_index()).then_some(())?;
                 let commit = commit.max(self.hard_state.commit);
                 self.hard_state = HardState { term, vote, commit, ..HardState::default() };
             }
             Note::Entry(entry) => {
-                let may_stand = self.hard_state.commit + 1..=self.entries.len() as u64 + 1;
+                let may_stand = self.hard_state.commit + 1..=self.last_index() + 1;
                 (may_stand.contains(&entry.index) && entry.term <= self.hard_state.term).then_some(())?;
-                self.entries.truncate(entry.index as usize - 1);
+                self.entries.truncate((entry.index - self.base.0 - 1) as usize);
+                self.grown_bytes += bytes_of(&entry);
                 self.entries.push(entry);
+            }
+            Note::Snapshot(index, term) => {
+                (self.last_index() == 0).then_some(())?;
+                (self.base, self.hard_state.commit) = ((index, term), index);
+            }
+            Note::Records(records) => {
+                self.snapshot_bytes += records.len() as u64;
+                self.snapshot.push(records);
             }
         }
         Some(())
     }
+}
+
+fn bytes_of(entry: &Entry) -> u64 {
+    (size_of::<Entry>() + entry.data.len()) as u64
+}
+
+/// Notes in as few batches as they fit in, each with their count.
+fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
+    let mut batches: Vec<(u32, Vec<u8>)> = Vec::new();
+    for note in notes {
+        let mut bytes = Encoder::default();
+        note.put(&mut bytes);
+        let bytes = bytes.finish().concat();
+        match batches.last_mut().filter(|(_, payload)| payload.len() + bytes.len() <= MAX_BATCH_BYTES) {
+            Some((count, payload)) => {
+                payload.extend(bytes);
+                *count += 1;
+            }
+            None => batches.push((1, bytes)),
+        }
+    }
+    batches.into_iter().map(|(count, payload)| (count, payload.into())).collect()
 }
 
 /// A directory's id in Raft: so a new disk is a new peer, whatever its node's id is.
@@ -105,22 +195,127 @@ pub(super) struct RaftLog {
 }
 
 impl RaftLog {
-    /// Opens the one in `directory`, which is made if it is absent.
+    /// Opens the one in `directory`, which is made if it is absent. If it is that of a broker that was alone, this holds nothing, and
+    /// comes with that one's image for [`RaftLog::begin_with`].
     ///
     /// # Errors
     /// A sentence for the operator.
-    pub(super) async fn open(io: &Io, directory: &Path) -> io::Result<RaftLog> {
+    pub(super) async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Option<MetadataImage>)> {
         let (files, recovered) = MetadataLog::open(io, directory).await.map_err(io::Error::other)?;
         recovered.repairs.iter().for_each(|repair| tracing::warn!("{repair}"));
-        let mut kept = Kept::default();
-        for mut batch in recovered.batches {
-            let read = (0..batch.count).try_for_each(|_| kept.add(Note::get(&mut batch.payload)?));
-            if read.is_none() || !batch.payload.is_empty() {
-                let why = format!("{} holds what this version of Corelog does not know", directory.display());
-                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        if are_notes(&recovered.batches) || recovered.batches.is_empty() {
+            return Ok((RaftLog { io: io.clone(), files, kept: Kept::of(recovered.batches)? }, None));
+        }
+        let mut image = MetadataImage::default();
+        image.offset = recovered.last_index.max(1);
+        for batch in recovered.batches {
+            let records = MetadataRecord::decode_all(batch.payload).map_err(io::Error::other)?;
+            records.iter().try_for_each(|record| image.apply(record)).map_err(io::Error::other)?;
+        }
+        Ok((RaftLog { io: io.clone(), files, kept: Kept::default() }, Some(image)))
+    }
+
+    /// Takes the place of the log of a broker that was alone.
+    pub(super) async fn begin_with(
+        &mut self,
+        identity: Identity,
+        founding: Founding,
+        image: &MetadataImage,
+    ) -> io::Result<()> {
+        self.kept.incarnations = image.incarnation(identity.node_id).into_iter().collect();
+        (self.kept.identity, self.kept.founding) = (Some(identity), Some(founding));
+        self.kept = self.write_anew(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
+        Ok(())
+    }
+
+    /// The snapshot that a start has found.
+    pub(super) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
+        let ((index, term), count) = (self.kept.base, self.kept.snapshot.len() as u32);
+        let part = move |(number, records)| SnapshotPart { index, term, number, count, records };
+        (0..).zip(std::mem::take(&mut self.kept.snapshot)).map(part)
+    }
+
+    /// The index of the entry before the first that it has.
+    pub(super) fn base_index(&self) -> u64 {
+        self.kept.base.0
+    }
+
+    /// The first of these, and as many more as have `most_bytes` with it.
+    pub(super) fn entries_within(&self, indexes: Range<u64>, most_bytes: u64) -> Vec<Entry> {
+        let (place, mut bytes) = (|index| (index - self.base_index() - 1) as usize, 0);
+        let fits = |entry: &&Entry| {
+            bytes += bytes_of(entry);
+            entry.index == indexes.start || bytes <= most_bytes
+        };
+        self.kept.entries[place(indexes.start)..place(indexes.end)].iter().take_while(fits).cloned().collect()
+    }
+
+    /// Whether a snapshot is worth it: after `bytes` of entries, and twice what it takes itself.
+    pub(super) fn has_grown_by(&self, bytes: u64) -> bool {
+        self.kept.grown_bytes > bytes + 2 * self.kept.snapshot_bytes
+    }
+
+    /// Has `image`, whose last entry it has and is of that term, stand for the entries up to there. What cannot be now is tried again
+    /// when it has grown by `bytes` once more.
+    pub(super) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
+        let covered = (image.offset as u64 - self.base_index()) as usize;
+        let (state, later) = (self.kept.hard_state.clone(), self.kept.entries[covered..].to_vec());
+        self.kept.grown_bytes = 0;
+        match self.write_anew(&state, image, term, &later).await {
+            Ok(kept) => self.kept.snapshot_bytes = kept.snapshot_bytes,
+            Err(error) if self.files.has_failed() => return Err(error),
+            Err(error) => {
+                tracing::warn!("the metadata log could not be compacted: {error}");
+                return Ok(());
             }
         }
-        Ok(RaftLog { io: io.clone(), files, kept })
+        let mut sum = 0;
+        let is_too_much = |entry: &Entry| {
+            sum += bytes_of(entry);
+            sum > bytes / PART_KEPT
+        };
+        if let Some(last_gone) = self.kept.entries[..covered].iter().rposition(is_too_much) {
+            let last = self.kept.entries.drain(..=last_gone).next_back().expect("it was found");
+            self.kept.base = (last.index, last.term);
+        }
+        Ok(())
+    }
+
+    /// Has `image`, whose last entry is of that term, stand for all that it has.
+    pub(super) async fn restore(&mut self, state: &HardState, image: &MetadataImage, term: u64) -> io::Result<()> {
+        loop {
+            match self.write_anew(state, image, term, &[]).await {
+                Ok(kept) => {
+                    self.kept = Kept { snapshot: Vec::new(), ..kept };
+                    return Ok(());
+                }
+                Err(error) if self.files.has_failed() => return Err(error),
+                Err(error) => tracing::warn!("this voter cannot write its log, and tries again: {error}"),
+            }
+            self.io.sleep(SNAPSHOT_PAUSE).await;
+        }
+    }
+
+    /// A crash leaves the old files or the new ones. Gives what these say.
+    async fn write_anew(
+        &mut self,
+        state: &HardState,
+        image: &MetadataImage,
+        term: u64,
+        later: &[Entry],
+    ) -> io::Result<Kept> {
+        let (Kept { identity, founding, incarnations, .. }, index) = (&self.kept, image.offset as u64);
+        let mut notes: Vec<Note> = identity.iter().cloned().map(Note::Identity).collect();
+        notes.extend(founding.iter().cloned().map(Note::Founding));
+        notes.extend(incarnations.iter().copied().map(Note::Started));
+        notes.push(Note::Snapshot(index, term));
+        notes.extend(snapshot_batches(image).into_iter().map(|(_, records)| Note::Records(records)));
+        notes.push(Note::Vote(state.term, state.vote, index));
+        notes.extend(later.iter().cloned().map(Note::Entry));
+        self.files.compact(NOTES, batches_of(&notes)).await.map_err(io::Error::other)?;
+        let mut kept = Kept::default();
+        notes.into_iter().for_each(|note| kept.add(note).expect("a start takes what is written"));
+        Ok(kept)
     }
 
     /// What it holds.
@@ -133,32 +328,22 @@ impl RaftLog {
     /// # Errors
     /// The disk has failed: only a restart can tell what is on it.
     pub(super) async fn keep(&mut self, notes: Vec<Note>) -> io::Result<()> {
-        let (mut count, mut payload) = (0, Vec::new());
-        for note in &notes {
-            let mut bytes = Encoder::default();
-            note.put(&mut bytes);
-            let bytes = bytes.finish().concat();
-            if payload.len() + bytes.len() > MAX_BATCH_BYTES {
-                self.append(std::mem::take(&mut count), std::mem::take(&mut payload).into()).await?;
-            }
-            payload.extend(bytes);
-            count += 1;
+        for (count, payload) in batches_of(&notes) {
+            let append = async || self.files.append(NOTES, count, payload.clone()).await;
+            despite_lacks(&self.io, "this node, which cannot write its metadata log,", append).await?;
         }
-        self.append(count, payload.into()).await?;
         notes.into_iter().for_each(|note| self.kept.add(note).expect("a start takes what is written"));
         Ok(())
     }
 
     /// What Raft wants to have kept. The vote comes first, so that no entry is ever of a later term than it.
     pub(super) async fn keep_of_raft(&mut self, state: &HardState, entries: &[Entry]) -> io::Result<()> {
-        let unchanged = entries.first().map_or(self.kept.entries.len() as u64, |first| first.index - 1);
-        let vote = Note::Vote(state.term, state.vote, state.commit.min(unchanged));
-        self.keep([vote].into_iter().chain(entries.iter().cloned().map(Note::Entry)).collect()).await
-    }
-
-    async fn append(&mut self, count: u32, payload: Bytes) -> io::Result<()> {
-        let append = async || self.files.append(0, count, payload.clone()).await;
-        despite_lacks(&self.io, "this voter, which cannot write its log,", append).await.map(drop)
+        let unchanged = entries.first().map_or(self.kept.last_index(), |first| first.index - 1);
+        let mut notes = vec![Note::Vote(state.term, state.vote, state.commit.min(unchanged))];
+        notes.extend(entries.iter().cloned().map(Note::Entry));
+        // Who has a change of voters knows after a start too that the one before it is committed.
+        notes.extend((state.commit > unchanged).then_some(Note::Vote(state.term, state.vote, state.commit)));
+        self.keep(notes).await
     }
 }
 
@@ -176,28 +361,32 @@ impl Storage for RaftLog {
         most: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let (most_bytes, mut bytes) = (most.into().unwrap_or(u64::MAX), 0);
-        let fits = |entry: &&Entry| {
-            bytes += size_of::<Entry>() as u64 + entry.data.len() as u64;
-            entry.index == low || bytes <= most_bytes
-        };
-        Ok(self.kept.entries[low as usize - 1..high as usize - 1].iter().take_while(fits).cloned().collect())
+        match low > self.base_index() {
+            true => Ok(self.entries_within(low..high, most.into().unwrap_or(u64::MAX))),
+            false => Err(raft::Error::Store(StorageError::Compacted)),
+        }
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        let term = (index as usize).checked_sub(1).map_or(Some(0), |at| Some(self.kept.entries.get(at)?.term));
+        let term = match index.checked_sub(self.base_index()).ok_or(raft::Error::Store(StorageError::Compacted))? {
+            0 => Some(self.kept.base.1),
+            after => self.kept.entries.get(after as usize - 1).map(|entry| entry.term),
+        };
         term.ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(1)
+        Ok(self.base_index() + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.kept.entries.len() as u64)
+        Ok(self.kept.last_index())
     }
 
+    /// It only says how far a voter's image has to be: the records go beside Raft.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        unreachable!("no entry is given up, and so nobody needs one")
+        let mut snapshot = Snapshot::default();
+        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.kept.base;
+        Ok(snapshot)
     }
 }

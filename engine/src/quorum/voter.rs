@@ -1,18 +1,26 @@
 //! One voter's Raft: the crate `raft` decides, and this has its log written and its messages sent, in the order that it asks for.
 //!
-//! The invariant: no vote and no acknowledgement leaves before it is durable. Knows neither connections nor what entries mean.
+//! The invariant: no vote and no acknowledgement leaves before it is durable. Knows no connections.
+//!
+//! Who votes, the image says. Every majority of a set of voters meets every majority of the next, since they differ by one node, and the
+//! next change is only decided when that is applied. An image that is ahead of the log does no harm: a majority of the set before it has
+//! the entry that made its set, and votes for nobody without that.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{Config, INVALID_ID, RawNode, StateRole};
+use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
+use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 
+use super::active::Active;
+use super::founding::Founding;
 use super::raft_log::{RaftLog, quorum_id};
 use crate::io::{Instant, Io};
 use crate::link::field::{Encoder, Field};
+use crate::metadata::MetadataImage;
 
 const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
@@ -24,7 +32,7 @@ const RANK_PAUSE: Duration = Duration::from_millis(40);
 const CAMPAIGN_AGAIN: Duration = Duration::from_millis(100);
 
 /// All that voters send each other, by its number in a frame.
-const TYPES: [MessageType; 8] = [
+const TYPES: [MessageType; 9] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
     MessageType::MsgRequestVote,
@@ -33,13 +41,14 @@ const TYPES: [MessageType; 8] = [
     MessageType::MsgHeartbeatResponse,
     MessageType::MsgRequestPreVote,
     MessageType::MsgRequestPreVoteResponse,
+    MessageType::MsgSnapshot,
 ];
 
 /// By hand, so that no protobuf is parsed from a socket.
 impl Field for Message {
     fn put(&self, out: &mut Encoder) {
         let number = TYPES.iter().position(|known| *known == self.get_msg_type());
-        (number.expect("snapshots, reads and transfers are not asked for") as u8, self.reject).put(out);
+        (number.expect("reads and transfers are not asked for") as u8, self.reject).put(out);
         let numbers =
             [self.from, self.to, self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];
         numbers.iter().for_each(|number| number.put(out));
@@ -62,8 +71,14 @@ impl Field for Message {
 pub(super) struct Voter {
     io: Io,
     node: RawNode<RaftLog>,
-    /// Each voter's node, by its id in Raft.
+    /// The ids in Raft of those that vote, in order.
+    voters: Vec<u64>,
+    /// The node of each id in Raft that was ever known.
     nodes: BTreeMap<u64, i32>,
+    /// When each has last answered it as the leader.
+    answered: BTreeMap<u64, Instant>,
+    /// The image that Raft takes for a snapshot.
+    restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
     /// Drawn from the `Io`: the crate's own chance would make no seed the same twice.
     election_ticks: usize,
@@ -90,9 +105,57 @@ impl Voter {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, log, &logger).expect("the config is valid");
-        // One that is alone has nobody to wait for.
-        let campaigns = if nodes.len() == 1 { vec![io.now()] } else { Vec::new() };
-        Voter { io: io.clone(), node, nodes, next_tick: io.now() + TICK, election_ticks: ELECTION_TICKS, campaigns }
+        Voter {
+            io: io.clone(),
+            node,
+            voters: nodes.keys().copied().collect(),
+            nodes,
+            answered: BTreeMap::new(),
+            restoring: None,
+            next_tick: io.now() + TICK,
+            election_ticks: ELECTION_TICKS,
+            campaigns: Vec::new(),
+        }
+    }
+
+    /// Has those vote that the image names; before its first entry those of the founding.
+    pub(super) fn follow(&mut self, image: &MetadataImage, founding: &Founding) {
+        let of_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
+        let of_founding =
+            founding.voters.iter().filter(|_| image.voters.is_empty()).map(|(node, directory)| (*node, *directory));
+        let wanted: BTreeMap<u64, i32> =
+            of_image.chain(of_founding).map(|(node, directory)| (quorum_id(directory), node)).collect();
+        let coming = wanted.keys().filter(|id| !self.voters.contains(id)).map(|id| (ConfChangeType::AddNode, *id));
+        let going =
+            self.voters.iter().filter(|id| !wanted.contains_key(id)).map(|id| (ConfChangeType::RemoveNode, *id));
+        for (change_type, node_id) in coming.chain(going) {
+            let change = ConfChange { change_type, node_id, ..ConfChange::default() };
+            self.node.apply_conf_change(&change).expect("one voter is changed, and one is left");
+        }
+        self.voters = wanted.keys().copied().collect();
+        self.nodes.extend(wanted);
+    }
+
+    /// Whether it is among those that vote.
+    pub(super) fn has_vote(&self) -> bool {
+        self.voters.contains(&self.node.raft.id)
+    }
+
+    /// For how long it has not heard from a majority, as the leader.
+    pub(super) fn unconfirmed(&self) -> Duration {
+        let now = self.io.now();
+        let last =
+            |id: &u64| if *id == self.node.raft.id { now } else { self.answered.get(id).copied().unwrap_or_default() };
+        let mut silences: Vec<Duration> = self.voters.iter().map(|id| now.since(last(id))).collect();
+        silences.sort_unstable();
+        silences[self.voters.len() / 2]
+    }
+
+    /// Has a snapshot take the place of the entries, when these have grown by `bytes`.
+    pub(super) async fn compact_if_grown(&mut self, active: &Active, bytes: u64) -> io::Result<()> {
+        let is_due =
+            self.node.store().has_grown_by(bytes) && self.node.raft.raft_log.applied as i64 == active.image().offset;
+        if is_due { self.log().compact(active.image(), active.applied_term(), bytes).await } else { Ok(()) }
     }
 
     /// Its log, for notes that are not Raft's.
@@ -110,7 +173,12 @@ impl Voter {
     /// Lets its time pass. After a pause that is one tick: it has not listened meanwhile.
     pub(super) fn tick(&mut self) {
         let now = self.io.now();
-        if self.campaigns.pop_if(|at| *at <= now).is_some() && self.node.raft.leader_id == INVALID_ID {
+        if !self.has_vote() && self.node.raft.state != StateRole::Follower {
+            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
+        }
+        // One that is alone has nobody to wait for.
+        let is_due = self.campaigns.pop_if(|at| *at <= now).is_some() || self.voters.len() == 1;
+        if is_due && self.has_vote() && self.node.raft.leader_id == INVALID_ID {
             self.node.campaign().expect("a voter may campaign");
         }
         if now >= self.next_tick {
@@ -123,13 +191,14 @@ impl Voter {
         }
     }
 
-    /// Takes a message of that node. One from a directory that is no voter, or for another of this node, counts for nothing.
+    /// Takes a message of that node. One for another directory of this node counts for nothing.
     ///
     /// # Errors
     /// If it shows that this log has lost entries which it had acknowledged.
-    pub(super) fn step(&mut self, from: i32, message: Message) -> io::Result<()> {
+    pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) -> io::Result<()> {
         let raft = &self.node.raft;
-        if self.nodes.get(&message.from) != Some(&from) || message.to != raft.id {
+        // It may have got its vote by an entry that this one lacks.
+        if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id {
             return Ok(());
         }
         let last_index = raft.raft_log.last_index();
@@ -143,8 +212,29 @@ impl Voter {
                 message.commit
             )));
         }
-        self.node.step(message).expect("it is a voter's, and not local");
-        Ok(())
+        match message.get_msg_type() {
+            MessageType::MsgSnapshot => {
+                let (image, term) = (active.image(), active.applied_term());
+                let is_busy = self.restoring.as_ref().is_some_and(|restoring| restoring.offset != image.offset);
+                // Raft ignores one that does not name its receiver.
+                if image.offset < message.index as i64 || term > message.term || is_busy || !self.has_vote() {
+                    return Ok(());
+                }
+                let metadata = message.mut_snapshot().mut_metadata();
+                (metadata.index, metadata.term) = (image.offset as u64, term);
+                metadata.mut_conf_state().voters = self.voters.clone();
+                self.restoring = Some(image.clone());
+            }
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == raft.term => {
+                self.answered.insert(message.from, self.io.now());
+            }
+            _ => {}
+        }
+        match self.node.step(message) {
+            // Its sender has no vote any more.
+            Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
+            Err(error) => unreachable!("no message is local, and none is a proposal: {error}"),
+        }
     }
 
     /// That node's process is dead. If it led, nobody waits for it any more.
@@ -152,7 +242,7 @@ impl Voter {
         let raft = &mut self.node.raft;
         if self.nodes.get(&raft.leader_id) == Some(&dead) {
             raft.become_follower(raft.term, INVALID_ID);
-            let rank = self.nodes.range(..=raft.id).filter(|(_, node)| **node != dead).count() as u32;
+            let rank = self.voters.iter().filter(|id| **id <= raft.id && self.nodes[*id] != dead).count() as u32;
             let first = self.io.now() + RANK_PAUSE * rank;
             self.campaigns = vec![first + CAMPAIGN_AGAIN, first];
         }
@@ -171,7 +261,17 @@ impl Voter {
     /// The disk has failed.
     pub(super) async fn advance(&mut self, send: impl Fn(i32, Message)) -> io::Result<Vec<Entry>> {
         let nodes = &self.nodes;
-        let send = |messages: Vec<Message>| messages.into_iter().for_each(|message| send(nodes[&message.to], message));
+        let mut behind = Vec::new();
+        let mut send = |messages: Vec<Message>| {
+            for mut message in messages {
+                if message.has_snapshot() {
+                    message.index = message.take_snapshot().get_metadata().index;
+                    behind.push(message.to);
+                }
+                send(nodes[&message.to], message);
+            }
+        };
+        let restoring = self.restoring.take();
         let mut committed = Vec::new();
         while self.node.has_ready() {
             let mut ready = self.node.ready();
@@ -180,8 +280,12 @@ impl Voter {
             if planted!(AcknowledgesEntryEarly) {
                 send(ready.take_persisted_messages());
             }
+            let state = self.node.raft.hard_state();
+            if !ready.snapshot().is_empty() {
+                let image = restoring.as_ref().expect("a snapshot is its own image");
+                self.node.mut_store().restore(&state, image, ready.snapshot().get_metadata().term).await?;
+            }
             if ready.must_sync() {
-                let state = self.node.raft.hard_state();
                 self.node.mut_store().keep_of_raft(&state, ready.entries()).await?;
             }
             send(ready.take_persisted_messages());
@@ -191,6 +295,8 @@ impl Voter {
             committed.extend(rest.take_committed_entries());
             self.node.advance_apply();
         }
+        // Raft says so again until the voter has come so far.
+        behind.into_iter().for_each(|id| self.node.report_snapshot(id, SnapshotStatus::Finish));
         Ok(committed)
     }
 }

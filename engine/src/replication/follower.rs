@@ -2,12 +2,17 @@
 
 use super::LogView;
 use super::message::{Answer, Append};
+use crate::log::CompactionBounds;
 
 /// What is to be done with an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Cut the log off at this offset. That must be durable no later than what is written there next (R2).
     Cut(i64),
+    /// Empty the log, durably, and go on at this offset (R19, K4, K5).
+    Empty(i64),
+    /// Make these the log's bounds, durably (K5, K7).
+    Inherit(CompactionBounds),
     /// Append its batches from this offset on, which is the log's end.
     Take(i64),
     /// The log has all of it.
@@ -23,8 +28,8 @@ pub(super) struct Follower {
     pub leader: i32,
     /// Up to here its log is known to be the leader's; `None` before an append has fitted.
     matched: Option<i64>,
-    /// The last end that the leader was told, and in which of its rounds.
-    told: Option<i64>,
+    /// The last start and end that the leader was told, and in which of its rounds.
+    told: Option<(i64, i64)>,
     round: u32,
 }
 
@@ -42,9 +47,8 @@ impl Follower {
             self.matched = Some(0);
             return Step::Cut(*high_watermark);
         }
-        let fits = log.epoch_at(append.from - 1) == append.epoch_before || planted!(MatchOffsetOnly);
-        if append.from > log.end || !fits {
-            return Step::Answer(append.mismatch(log.end, log.epochs.before(log.end)));
+        if let Some(step) = self.refuse_start(append, *high_watermark, log) {
+            return step;
         }
         // One leader has written all of an epoch: where both logs have it, they have the same.
         let is_same = log.epoch_at(append.from) == append.epoch;
@@ -57,10 +61,15 @@ impl Follower {
         if is_wrong {
             assert!(log.epoch_at(same_to) < append.leader_epoch, "a leader does not contradict itself");
             assert!(same_to >= *high_watermark, "S2: no cut at {same_to}, below the high watermark {high_watermark}");
-            return Step::Cut(same_to);
+            // Only an unclean leader can contradict what is compacted.
+            return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Cut(same_to) };
         }
         if same_to < append.to {
-            return Step::Take(same_to);
+            return match inherited(append, log) {
+                None => Step::Empty(append.log_start),
+                Some(bounds) if bounds != log.bounds => Step::Inherit(bounds),
+                Some(_) => Step::Take(same_to),
+            };
         }
         let matched = self.matched.map_or(append.to, |matched| matched.max(append.to));
         self.matched = Some(matched);
@@ -73,10 +82,58 @@ impl Follower {
         Step::Done
     }
 
-    /// Up to where it has the leader's log on stable storage, if that is news.
-    pub(super) fn acknowledge(&mut self, log: LogView<'_>) -> Option<i64> {
+    /// What is to be done unless all that the log has before the append is known to be the leader's.
+    fn refuse_start(&self, append: &Append, high_watermark: i64, log: LogView<'_>) -> Option<Step> {
+        let from = append.from;
+        if from < log.start {
+            // What it has given up was committed: only an unclean leader can end before that.
+            let is_ahead = append.is_empty() && self.matched.is_none();
+            return Some(if is_ahead { Step::Empty(append.log_start) } else { Step::Answer(append.mismatch(log)) });
+        }
+        let is_known = from <= high_watermark || Some(from) <= self.matched;
+        let fits = match () {
+            () if from > log.end => false,
+            () if from == log.start => true,
+            // The leader has forgotten the epoch before its start.
+            () if from == append.log_start => is_known || (from < log.end && log.epoch_at(from) == append.epoch),
+            () => log.epoch_at(from - 1) == append.epoch_before || planted!(MatchOffsetOnly),
+        };
+        // R19: all that it has is given up, or was never committed.
+        (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Answer(append.mismatch(log)) })
+    }
+
+    /// Whether it has neither told its leader of any record, nor is about to.
+    pub(super) fn has_promised_nothing(&self) -> bool {
+        self.matched.is_none()
+    }
+
+    /// From where to where it has the leader's log on stable storage, if that is news.
+    pub(super) fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i64, i64)> {
         let matched = if planted!(AckUnmatched) && self.leader >= 0 { log.end } else { self.matched? };
         let end = if planted!(AckBeforeDurable) { matched } else { matched.min(log.durable_end) };
-        (self.told.replace(end) != Some(end)).then_some(end)
+        (self.told.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
     }
+}
+
+/// The bounds that a log has once it takes batches of the append at its end; `None` if it could keep a value whose tombstone the leader
+/// has removed. Rules K4, K5 and K7 of the model `compaction`.
+fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
+    let (of_leader, end, mut own) = (append.bounds, log.end, log.bounds);
+    let has_holes = end < of_leader.holes;
+    if log.start == end {
+        if has_holes || end < own.settled {
+            (own.settled, own.gone) = (of_leader.settled, of_leader.gone);
+        }
+    } else if end >= own.settled {
+        (of_leader.gone <= end || planted!(CatchUpPastTombstones)).then_some(())?;
+    } else if (of_leader.gone..=of_leader.settled).contains(&own.settled) {
+        own.gone = own.gone.max(of_leader.gone);
+    } else {
+        (own.gone.max(of_leader.gone) <= end).then_some(())?;
+        own.settled = end;
+    }
+    if has_holes {
+        (own.holes, own.decided) = (own.holes.max(of_leader.holes), own.decided.max(of_leader.decided));
+    }
+    Some(own)
 }

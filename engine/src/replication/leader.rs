@@ -48,12 +48,14 @@ struct Progress {
     is_asked: bool,
     /// Up to where it has this log on stable storage; `None` before it has said so.
     durable_end: Option<i64>,
+    /// Where its log begins, likewise.
+    durable_start: i64,
     /// Where the next append begins.
     next: i64,
     /// Grows whenever `next` is set anew: a mismatch or a refusal from before says nothing.
     round: u32,
-    /// The high watermark that was last sent in this round.
-    told: Option<i64>,
+    /// The log start and high watermark that were last sent in this round.
+    told: Option<(i64, i64)>,
     /// Nothing is sent to it before.
     rests_until: Instant,
     /// It is not asked into the ISR before.
@@ -73,6 +75,7 @@ impl Progress {
             is_in_elr: false,
             is_asked: false,
             durable_end: None,
+            durable_start: 0,
             next: log_end,
             round: 0,
             told: None,
@@ -92,6 +95,10 @@ impl Progress {
         let durable_end = self.durable_end.unwrap_or(0);
         self.owed = self.owed.filter(|(end, _)| durable_end < *end);
         self.owed = self.owed.or((durable_end < log_end).then_some((log_end, now)));
+    }
+
+    fn has_news(&self, high_watermark: i64, log: LogView<'_>) -> bool {
+        self.next < log.end || self.told != Some((log.start, high_watermark))
     }
 
     fn is_late(&self, now: Instant, patience: Patience) -> bool {
@@ -178,6 +185,19 @@ impl Leader {
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
+    pub(super) fn start_on_all(&self, log: LogView<'_>) -> i64 {
+        self.waited_for().map(|follower| follower.durable_start).fold(log.start, i64::min)
+    }
+
+    /// Of a fenced follower outside of the ISR nothing is expected before new metadata.
+    pub(super) fn is_restless(&self, high_watermark: i64, log: LogView<'_>) -> bool {
+        let is_content = |it: &Progress| match it.is_in_isr {
+            true => it.durable_end == Some(log.end) && !it.is_hindered && !it.has_news(high_watermark, log),
+            false => it.is_fenced,
+        };
+        self.request.is_some() || !self.followers.iter().all(is_content)
+    }
+
     /// Without a controller it goes on as long as it hears all who could take its place: each would tell it first.
     pub(super) fn may_serve(&self, now: Instant, contacts: &Contacts) -> bool {
         let mut rivals = self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_asked).peekable();
@@ -199,17 +219,17 @@ impl Leader {
         log: LogView<'_>,
     ) -> Option<Range<i64>> {
         let follower = self.followers.iter().find(|follower| follower.process.broker == broker)?;
-        let has_news = follower.next < log.end || follower.told != Some(high_watermark);
-        (has_news && now >= follower.rests_until).then(|| follower.next..log.end_of_epoch_at(follower.next))
+        let next = follower.next.max(log.start);
+        (follower.has_news(high_watermark, log) && now >= follower.rests_until).then(|| next..log.end_of_epoch_at(next))
     }
 
     pub(super) fn send(&mut self, broker: i32, offsets: Range<i64>, committed: Committed, log: LogView<'_>) -> Append {
         let leader_epoch = self.epoch;
         let follower = self.follower(broker).expect("it has something to send to it");
-        assert_eq!(offsets.start, follower.next, "appends follow each other");
+        assert_eq!(offsets.start, follower.next.max(log.start), "appends follow each other");
         assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append is of one epoch");
         assert!(offsets.start < offsets.end || offsets.start == log.end, "R3: an empty append says that the log ends");
-        (follower.next, follower.told) = (offsets.end, Some(committed.high_watermark));
+        (follower.next, follower.told) = (offsets.end, Some((log.start, committed.high_watermark)));
         Append {
             leader_epoch,
             unclean_epoch: committed.unclean_epoch,
@@ -229,6 +249,10 @@ impl Leader {
         self.follower(broker).into_iter().for_each(|follower| follower.go_on_from(log.end));
     }
 
+    pub(super) fn rest(&mut self, broker: i32, until: Instant) {
+        self.follower(broker).into_iter().for_each(|follower| follower.rests_until = until);
+    }
+
     /// R8: only what the registered process says in this epoch counts.
     pub(super) fn on_answer(
         &mut self,
@@ -243,14 +267,15 @@ impl Leader {
         let Some(follower) = self.follower(from.broker).filter(is_registered) else { return };
         let this_round = (epoch, follower.round);
         match answer {
-            Answer::Durable(of, end) if *of == epoch => {
+            Answer::Durable(of, start, end) if *of == epoch => {
+                follower.durable_start = *start;
                 assert!(*end <= log.end, "a follower has matched {end}, and the log ends at {}", log.end);
                 follower.is_hindered &= follower.durable_end >= Some(*end) && *end < log.end;
                 follower.durable_end = follower.durable_end.max(Some(*end));
                 follower.note_owed(now, log.end);
             }
-            Answer::Mismatch(round, end, epochs) if *round == this_round => {
-                follower.go_on_from(log.epochs.common_end(log.end, epochs, *end));
+            Answer::Mismatch(round, start, end, epochs) if *round == this_round => {
+                follower.go_on_from(log.epochs.common_end(log.end, epochs, *end).max(*start).min(log.end));
             }
             Answer::Refused(round, hindrance) if *round == this_round => {
                 follower.is_hindered = *hindrance == Hindrance::Storage;

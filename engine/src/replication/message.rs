@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::LogView;
 use crate::link::field::{Encoder, Field, fields, variants};
 use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
 
@@ -9,7 +10,7 @@ use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// From a leader: each with its batches, as they lie in the log.
-    Appends(Vec<(PartitionId, (Append, Bytes))>),
+    Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
     /// From a follower.
     Answers(Vec<(PartitionId, Answer)>),
     /// The sender lives, and has sent all fences that it knows of.
@@ -65,26 +66,26 @@ impl Append {
         Answer::Refused((self.leader_epoch, self.round), why)
     }
 
-    pub(super) fn mismatch(&self, end: i64, epochs: LeaderEpochs) -> Answer {
-        Answer::Mismatch((self.leader_epoch, self.round), end, epochs)
+    pub(super) fn mismatch(&self, log: LogView<'_>) -> Answer {
+        Answer::Mismatch((self.leader_epoch, self.round), log.start, log.end, log.epochs.before(log.end))
     }
 }
 
 /// What a follower says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// In this leader epoch it has the leader's log on stable storage up to that offset.
-    Durable(i32, i64),
-    /// An append of this (leader epoch, round) does not continue its log, which ends there and has these epochs.
-    Mismatch((i32, u32), i64, LeaderEpochs),
+    /// In this leader epoch it has the leader's log on stable storage from the one offset up to the other.
+    Durable(i32, i64, i64),
+    /// An append of this (leader epoch, round) does not continue its log, which begins and ends there and has these epochs.
+    Mismatch((i32, u32), i64, i64, LeaderEpochs),
     /// It could not take an append of this (leader epoch, round).
     Refused((i32, u32), Hindrance),
     /// It knows this leader epoch: who leads in an older one does not any more.
     Fenced(i32),
 }
 variants!(Answer {
-    1 => Durable(epoch, end),
-    2 => Mismatch(round, end, epochs),
+    1 => Durable(epoch, start, end),
+    2 => Mismatch(round, start, end, epochs),
     3 => Refused(round, why),
     4 => Fenced(epoch),
 });
@@ -92,14 +93,13 @@ variants!(Answer {
 /// Why a follower cannot take an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// Its metadata does not have the partition yet, or its own registration.
+    /// Its metadata does not have the partition yet, or its own registration; or its log is being made ready.
     NotReady,
     /// Its disk is full, or the partition's files cannot be written: nobody is to wait for it.
     Storage,
 }
 variants!(Hindrance { 1 => NotReady, 2 => Storage });
 
-fields!(PartitionId { topic_id, partition });
 fields!(CompactionBounds { holes, settled, gone, decided, clean });
 
 impl Field for LeaderEpochs {

@@ -7,8 +7,7 @@
 //! The invariant: below the high watermark a log holds what every seat has on stable storage, and is never cut, unless an unclean
 //! election has voided that first.
 //!
-//! Not decided here yet, for the model does not have them either: a log that begins above 0 (R19), compaction on replicas (the K
-//! rules), and holes (R18, R21). Appends carry what they will need.
+//! A follower of a compacted log goes by the rules of the model `compaction`. No model has a log that begins above 0 (R19).
 
 pub mod contacts;
 mod follower;
@@ -118,6 +117,8 @@ pub struct Replica {
     epoch: i32,
     committed: Committed,
     role: Role,
+    /// The leader epoch of the newest image, if that gives it no seat.
+    seatless_in: Option<i32>,
     /// Those that it has followed and that may not know that this is over.
     deposed: Vec<i32>,
 }
@@ -133,8 +134,16 @@ impl Replica {
     /// As a start finds it (R12).
     pub fn new(own: Process, checkpointed: Committed, log: LogView<'_>) -> Replica {
         assert_eq!(log.durable_end, log.end, "what a start has found is flushed before it is believed");
-        let committed = Committed { high_watermark: checkpointed.high_watermark.min(log.end), ..checkpointed };
-        Replica { own, epoch: log.epoch_at(log.end - 1), committed, role: Role::Unregistered, deposed: Vec::new() }
+        let committed =
+            Committed { high_watermark: checkpointed.high_watermark.clamp(log.start, log.end), ..checkpointed };
+        Replica {
+            own,
+            epoch: log.epoch_at(log.end - 1),
+            committed,
+            role: Role::Unregistered,
+            seatless_in: None,
+            deposed: Vec::new(),
+        }
     }
 
     /// Takes all that an image says at once (R11). Images come in their order, and some may be left out.
@@ -148,6 +157,7 @@ impl Replica {
         }
         self.pass_unclean(state.unclean_epoch, log);
         let is_first = matches!(self.role, Role::Unregistered);
+        self.seatless_in = state.seats().all(|seat| seat != self.own.broker).then_some(state.leader_epoch);
         assert!(!is_first || state.leader_epoch >= self.epoch, "a log has no epoch from after its registration");
         if is_first || state.leader_epoch > self.epoch {
             self.begin_epoch(state.leader_epoch, state.leader);
@@ -212,6 +222,11 @@ impl Replica {
 
 /// The leader's side. A replica that does not lead does nothing here.
 impl Replica {
+    /// Whether it is the leader.
+    pub fn leads(&self) -> bool {
+        self.leading().is_some()
+    }
+
     /// Whether it leads, and knows that nobody else can have been elected, or cannot be told so by anybody.
     pub fn takes_produce(&self, now: Instant, contacts: &Contacts) -> bool {
         self.leading().is_some_and(|leader| leader.may_serve(now, contacts))
@@ -225,6 +240,16 @@ impl Replica {
     /// Those without whom nothing is committed.
     pub fn awaited(&self) -> impl Iterator<Item = i32> {
         self.leading().into_iter().flat_map(Leader::awaited)
+    }
+
+    /// Where the log begins on all of these (R19).
+    pub fn start_on_all(&self, log: LogView<'_>) -> i64 {
+        self.leading().map_or(0, |leader| leader.start_on_all(log))
+    }
+
+    /// Whether anything is to be sent or asked if only time passes.
+    pub fn is_restless(&self, log: LogView<'_>) -> bool {
+        self.leading().is_some_and(|leader| leader.is_restless(self.committed.high_watermark, log))
     }
 
     /// Its own durable end has moved.
@@ -251,6 +276,13 @@ impl Replica {
     pub fn on_link_broken(&mut self, follower: i32, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.probe_again(follower, log);
+        }
+    }
+
+    /// Nothing is to be sent to a follower before `until`.
+    pub fn rest(&mut self, follower: i32, until: Instant) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.rest(follower, until);
         }
     }
 
@@ -314,10 +346,33 @@ impl Replica {
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
+    /// Whether it has no seat, and none can be on its way: then it may give up what it has. A leader only asks for who has answered in
+    /// its epoch.
+    pub fn may_give_up_log(&self) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing())
+            && self.seatless_in == Some(self.epoch)
+    }
+
+    /// Whether the newest image gives it a seat.
+    pub fn has_seat(&self) -> bool {
+        self.seatless_in.is_none()
+    }
+
+    /// Its log was emptied.
+    pub fn on_emptied(&mut self, log: LogView<'_>) {
+        self.committed.high_watermark = log.start;
+        match &mut self.role {
+            Role::Follower(follower) => *follower = Follower::new(follower.leader),
+            Role::Unregistered => {}
+            Role::Leader(_) => unreachable!("a leader keeps its log"),
+        }
+    }
+
     /// What its leader has not been told yet of its durable end. To be called after appends, and when that end has moved.
     pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, Answer)> {
         let Role::Follower(follower) = &mut self.role else { return None };
-        Some((follower.leader, Answer::Durable(self.epoch, follower.acknowledge(log)?)))
+        let (start, end) = follower.acknowledge(log)?;
+        Some((follower.leader, Answer::Durable(self.epoch, start, end)))
     }
 
     /// What former leaders are to be told before this broker's next keep-alive, by which they would go on without a controller.

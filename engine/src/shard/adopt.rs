@@ -4,8 +4,6 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::shard::message::owner;
-
 use crate::shard::Shard;
 
 use crate::log::checkpoint::Checkpoint;
@@ -111,7 +109,7 @@ impl Shard {
             for partition in 0..topic.partitions.len() as i32 {
                 let id = PartitionId { topic_id: topic.id, partition };
                 let is_known = self.partitions.borrow().contains_key(&id);
-                if is_known || owner(id, self.shards) != self.number {
+                if is_known || !self.holds(topic, id) {
                     continue;
                 }
                 self.apply_partition(topic, &config, id);

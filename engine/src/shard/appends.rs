@@ -8,14 +8,14 @@ use std::rc::Rc;
 
 use crate::io::Class;
 use crate::limits::{DRAIN_BYTES, TAIL_BUFFERS_AT_ONCE};
+use crate::log::direct;
 use crate::log::drain::SharedLog;
 use crate::log::group::EntryKind;
-use crate::log::{PartitionId, direct};
 use crate::protocol::ErrorCode;
 use crate::record::Validated;
 
 use super::message::{self, Produce, Produced, Reply};
-use super::partition::Outcome;
+use super::partition::{Awaited, Outcome};
 use super::purgatory::PendingProduce;
 use super::reply::ReplyTo;
 use super::{Appended, Shard};
@@ -69,9 +69,13 @@ impl Shard {
             partition.note_refused(part);
             return (Produced::refused(ErrorCode::KafkaStorageError), None);
         }
-        if partition.log.borrow().is_being_cut() {
+        if partition.log.borrow().is_being_cut() || !partition.serves() {
             partition.note_refused(part);
             return (Produced::refused(ErrorCode::NotLeaderOrFollower), None);
+        }
+        if produce.acks == -1 && !partition.has_enough_replicas() {
+            partition.note_refused(part);
+            return (Produced::refused(ErrorCode::NotEnoughReplicas), None);
         }
         if size >= self.past_journal.least_batch && self.may_have_extents() {
             self.open_direct(&partition.log);
@@ -79,16 +83,20 @@ impl Shard {
         let outcome = partition.append(&self.journal, &batch, part.guard);
         if matches!(outcome, Outcome::Appended(..)) {
             partition.home().fill(size);
+            self.tell_followers(partition);
         }
         match outcome {
             Outcome::Answered(result) => (result, None),
             Outcome::Appended(_, result) if produce.acks == 0 => (result, None),
             // A transaction that commits has all that was acknowledged.
-            Outcome::Appended(end, result) if partition.is_relaxed() && !batch.is_transactional => {
+            Outcome::Appended(end, result) if partition.is_relaxed(produce.acks) && !batch.is_transactional => {
                 self.count_unflushed(part.id, partition.log.borrow().durable_end_offset(), end);
                 (result, None)
             }
-            Outcome::Appended(end, result) => (result, Some((part.id, end))),
+            Outcome::Appended(end, result) => {
+                let on_all = produce.acks == -1 && !planted!(AcknowledgesAlone);
+                (result, Some(Awaited { id: part.id, epoch: partition.leader_epoch(), end, on_all }))
+            }
         }
     }
 
@@ -131,23 +139,22 @@ impl Shard {
         &self,
         produce: &Produce,
         results: Vec<Produced>,
-        ends: Vec<Option<(PartitionId, i64)>>,
+        ends: Vec<Option<Awaited>>,
         reply: ReplyTo,
     ) {
         let waiting = ends.iter().map(Option::is_some).collect();
         let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, Reply::Produce);
         for (index, end) in ends.into_iter().enumerate() {
-            if let Some((id, end)) = end {
-                self.settle_when_durable(id, end, &pending, index);
+            if let Some(awaited) = end {
+                self.settle_when_durable(awaited, &pending, index);
             }
         }
         pending.expire_at(produce.deadline);
     }
 
-    pub(super) fn settle_when_durable(&self, id: PartitionId, end: i64, pending: &Rc<PendingProduce>, index: usize) {
-        match self.partitions.borrow_mut().get_mut(&id) {
-            Some(partition) if partition.committed_end() >= end => pending.settle(index, None),
-            Some(partition) => partition.wait_committed(end, pending, index),
+    pub(super) fn settle_when_durable(&self, awaited: Awaited, pending: &Rc<PendingProduce>, index: usize) {
+        match self.partitions.borrow_mut().get_mut(&awaited.id) {
+            Some(partition) => partition.wait_committed(awaited, pending, index),
             None => pending.settle(index, Some(ErrorCode::NotLeaderOrFollower)),
         }
     }
@@ -170,6 +177,7 @@ impl Shard {
                 }
                 if entry.kind == EntryKind::LogStart {
                     self.started.ring();
+                    touched.extend(self.cluster.is_some().then_some(entry.id));
                 }
                 if matches!(entry.kind, EntryKind::LogStart | EntryKind::Cut) {
                     continue;
@@ -189,6 +197,7 @@ impl Shard {
             touched.dedup();
             for id in touched {
                 if let Some(partition) = partitions.get_mut(&id) {
+                    self.on_replica_durable(partition);
                     partition.on_committed();
                     self.count_durable(id, partition.log.borrow().durable_end_offset());
                     self.coordinators.settle(id, partition.committed_end());

@@ -1,6 +1,6 @@
 //! From the metadata to partitions: what an image says becomes what this core has.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
@@ -29,6 +29,15 @@ use super::reply::ReplyTo;
 pub(super) struct Applies {
     pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
     pub(super) bell: Bell,
+    /// Whether some partitions have seen a newer image than the shard's.
+    is_busy: Cell<bool>,
+}
+
+impl Applies {
+    /// Completes when all partitions have been given the shard's image, and none a newer one.
+    pub(super) async fn idle(&self) {
+        self.bell.until(|| (!self.is_busy.get()).then_some(())).await;
+    }
 }
 
 impl Shard {
@@ -37,6 +46,7 @@ impl Shard {
         loop {
             let ((image, delta), reply) =
                 self.applies.bell.until(|| self.applies.images.borrow_mut().pop_front()).await;
+            self.applies.is_busy.set(true);
             match self.apply(&image, &delta).await {
                 Ok(()) => {
                     self.count_partitions();
@@ -45,30 +55,44 @@ impl Shard {
                 Err(error) => self.failure.set(format!("a change of topics failed on disk: {error}")),
             }
             *self.image.borrow_mut() = image;
+            self.applies.is_busy.set(false);
+            self.applies.bell.ring();
             reply.send(Reply::Apply);
         }
     }
 
     /// Makes the shard's partitions those of the image: removed ones first, for a name may be used again. What the delta does
     /// not name is what it was.
-    pub(super) async fn apply(&self, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
+    pub(super) async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
         let gone: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
         if !gone.is_empty() {
             self.remove_topics(&gone).await?;
         }
         let configs = TopicConfigs::new(image.broker_values(&self.settings));
         let before = self.image();
-        if delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.settings)) {
-            return self.apply_topics(image.topics.values(), &configs).await;
+        // Whether a lone broker has registered changes nothing for its partitions.
+        let has_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
+        if has_all_roles {
+            self.retarget_links(image);
         }
-        self.apply_topics(delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
+        match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.settings)) {
+            true => self.apply_topics(image, image.topics.values(), &configs).await,
+            false => {
+                self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
+            }
+        }
+        if has_all_roles {
+            self.take_all_roles(image).await;
+        }
+        Ok(())
     }
 
-    pub(super) async fn apply_topics(
-        &self,
+    async fn apply_topics(
+        self: &Rc<Shard>,
+        image: &MetadataImage,
         topics: impl Iterator<Item = &Arc<Topic>>,
         configs: &TopicConfigs<'_>,
-    ) -> io::Result<()> {
+    ) {
         let pace = Pace::new(&self.io);
         for topic in topics {
             let config = configs.of(&topic.configs);
@@ -77,10 +101,10 @@ impl Shard {
                 let id = PartitionId { topic_id: topic.id, partition };
                 if message::owner(id, self.shards) == self.number {
                     self.apply_partition(topic, &config, id);
+                    self.take_role(image, id);
                 }
             }
         }
-        Ok(())
     }
 
     /// Tells the accounts how many there are. The controller has seen to it that there is memory for them.
@@ -90,13 +114,22 @@ impl Shard {
 
     pub(super) fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
         if let Some(partition) = self.partitions.borrow_mut().get_mut(&id) {
-            partition.apply(config, &topic.partitions[id.partition as usize]);
+            partition.apply(config);
+            return self.lead_if_alone(partition, topic, id);
+        }
+        if !self.holds(topic, id) {
             return;
         }
         let (home, dir) = self.place_of(topic, id);
         let mut log = Log::restore(LogRecord::new(id), dir, Default::default());
         log.set_ownership(1);
         self.add(topic, config, log, home);
+    }
+
+    fn lead_if_alone(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
+        if self.cluster.is_none() {
+            partition.lead(topic.partitions[id.partition as usize].leader_epoch);
+        }
     }
 
     /// Where a partition's files are, or will be unless that place is taken.
@@ -116,7 +149,8 @@ impl Shard {
         let id = log.id;
         log.count_undrained_in(&self.tails.undrained);
         log.count_producers_in(&self.producers);
-        let partition = Partition::new(log, home, topic, config);
+        let mut partition = Partition::new(log, home, topic, config);
+        self.lead_if_alone(&mut partition, topic, id);
         self.watched.add(&partition.log);
         self.partitions.borrow_mut().insert(id, partition);
     }

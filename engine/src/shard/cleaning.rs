@@ -128,7 +128,9 @@ impl Shard {
             traffic: &traffic,
             now_ms: self.steady_clock.last_ms(&self.io).ok_or_else(|| io::Error::other("the clock has jumped"))?,
         };
+        self.compacting.set(Some(log.borrow().id));
         let result = self.make_pass(&means, log, plan).await;
+        self.compacting.set(None);
         self.note_compaction(log, false);
         self.house.outdated.borrow_mut().push(log.clone());
         self.house.bell.ring();

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shard;
-use super::message::{Guard, PartitionId, Reply, owner};
+use super::message::{Guard, PartitionId, Reply};
 use super::partition::Partition;
 use super::reply::ReplyTo;
 use crate::accounts::{Accounts, Class as Memory, Reservation};
@@ -200,6 +200,18 @@ impl Coordinators {
         }
     }
 
+    /// Answers that wait for their records to be committed do so in vain, for now.
+    pub(super) fn refuse_uncommitted(&self, id: PartitionId, error: ErrorCode) {
+        let mut seats = self.seats.borrow_mut();
+        let Some(seat) = seats.get_mut(&id) else { return };
+        for (end, leaving) in std::mem::take(&mut seat.leaving) {
+            match leaving {
+                Leaving::Answer(to, _) => to.send(Reply::Coordinate(error.into())),
+                other => seat.leaving.push_back((end, other)),
+            }
+        }
+    }
+
     /// The next markers that may be written, and the partition of the coordinator that wants them. Those of an id of which
     /// others are being written wait.
     pub(super) async fn next_markers(&self) -> (PartitionId, Markers) {
@@ -322,7 +334,7 @@ fn class_of(kind: Kind) -> Memory {
 }
 
 impl Shard {
-    /// Takes a seat for each partition of an internal topic that this core owns, and tells the machines that
+    /// Takes a seat for each partition of an internal topic that this core leads, and tells the machines that
     /// there are they if topics have changed.
     pub(super) fn open_coordinators(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) {
         for kind in Kind::ALL {
@@ -330,7 +342,7 @@ impl Shard {
             for partition in 0..topic.partitions.len() as i32 {
                 let id = PartitionId { topic_id: topic.id, partition };
                 let is_new = !self.coordinators.seats.borrow().contains_key(&id);
-                if owner(id, self.shards) == self.number && is_new {
+                if is_new && self.leads_in(id).is_some() {
                     self.load_coordinator(id, kind, Seat::new(kind, &self.accounts));
                 }
             }
@@ -343,6 +355,20 @@ impl Shard {
         for id in self.coordinators.seats.borrow().keys() {
             self.coordinators.push(Input::TopicsChanged(*id, Some(gone.clone())));
         }
+    }
+
+    fn leads_in(&self, id: PartitionId) -> Option<i32> {
+        self.partitions.borrow().get(&id)?.leads_in()
+    }
+
+    /// Whether the coordinator over the partition can record anything; or why it does not even answer.
+    fn can_commit(&self, id: PartitionId) -> Result<bool, ErrorCode> {
+        let partitions = self.partitions.borrow();
+        let partition = partitions.get(&id).filter(|partition| partition.serves()).ok_or(ErrorCode::NotCoordinator)?;
+        let is_settled = partition.committed_end() == partition.log.borrow().log_end_offset();
+        Some(partition.has_enough_replicas())
+            .filter(|enough| *enough || is_settled)
+            .ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
     /// Feeds the machines, for ever.
@@ -456,6 +482,11 @@ impl Shard {
         if let Some(Err(error)) = transaction.map(|(producer, guard)| self.check_transaction(id, producer, guard)) {
             return refuse(asked, error);
         }
+        let has_room = match asked.as_ref().map(|_| self.can_commit(id)) {
+            Some(Err(error)) => return refuse(asked, error),
+            Some(Ok(can_commit)) => has_room && can_commit,
+            None => has_room,
+        };
         // A member's session begins with its request.
         let now_ms = if asked.is_some() { self.io.now().next_ms() } else { self.io.now().ms() };
         let step = {
@@ -472,7 +503,10 @@ impl Shard {
             step
         };
         assert!(has_room || step.records.is_empty(), "without room nothing is recorded");
+        let epoch = self.leads_in(id);
         match self.append_step(id, &step).await {
+            // It has resigned meanwhile, and all who waited were told.
+            _ if self.leads_in(id) != epoch => {}
             true => self.release_step(id, step),
             false => self.reload_coordinator(id),
         }
@@ -520,7 +554,7 @@ impl Shard {
             return true;
         }
         let batches = batches_of(&step.records, step.producer, self.io.wall_clock_ms());
-        let mut first_offset = None;
+        let (mut first_offset, epoch) = (None, self.leads_in(id));
         for batch in batches {
             if batch.len() > self.largest_batch {
                 tracing::error!(partition = %id, bytes = batch.len(), "a coordinator's record is too large");
@@ -537,9 +571,10 @@ impl Shard {
                 }
             }
             let mut partitions = self.partitions.borrow_mut();
-            let Some(partition) = partitions.get_mut(&id) else { return false };
+            let Some(partition) = partitions.get_mut(&id).filter(|it| it.leads_in() == epoch) else { return false };
             first_offset.get_or_insert(partition.log.borrow().log_end_offset());
             partition.append_own(&self.journal, &batch);
+            self.tell_followers(partition);
         }
         let mut seats = self.coordinators.seats.borrow_mut();
         if let (Some(first), Some(State::Active(machine))) =

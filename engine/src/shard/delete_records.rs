@@ -79,15 +79,19 @@ impl Shard {
         Ok((log, start))
     }
 
-    /// Waits until the log begins at `offset` or later.
+    /// Waits until the log begins at `offset` or later, on all replicas in sync.
     async fn deleted(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
         let started = self.started.until(|| {
-            let log = log.borrow();
-            let low_watermark = log.log_start_offset();
-            if low_watermark >= offset {
-                return Some(DeletedRecords { error: ErrorCode::None, low_watermark });
+            let (id, partitions) = (log.borrow().id, self.partitions.borrow());
+            let Some(partition) = partitions.get(&id) else {
+                return Some(DeletedRecords::refused(ErrorCode::UnknownTopicOrPartition));
+            };
+            match partition.start_on_all() {
+                _ if partition.leads_in().is_none() => Some(DeletedRecords::refused(ErrorCode::NotLeaderOrFollower)),
+                low_watermark => {
+                    (low_watermark >= offset).then_some(DeletedRecords { error: ErrorCode::None, low_watermark })
+                }
             }
-            log.is_deleted().then_some(DeletedRecords::refused(ErrorCode::UnknownTopicOrPartition))
         });
         let failed = async {
             self.failure.wait().await;

@@ -250,7 +250,7 @@ impl Shard {
                 break;
             }
             let mut state = log.borrow_mut();
-            if state.is_deleted() || end_offset <= state.start_to_be() || end_offset > state.durable_end_offset() {
+            if state.is_deleted() || end_offset <= state.start_to_be() || end_offset > state.committed_end() {
                 continue;
             }
             let until_ms = i64::from(received_s) * 1000;

@@ -55,6 +55,10 @@ pub(super) struct House {
     pub(super) checkpoint: RefCell<Option<Checkpoint>>,
     /// What the journal had written when the last checkpoint began.
     checkpointed: Cell<u64>,
+    /// How many checkpoints have been begun, the number of the last one that is durable, and of the one that somebody waits for.
+    begun: Cell<u64>,
+    durable: Cell<u64>,
+    wanted: Cell<u64>,
     /// The journal file that a start after the last checkpoint begins with: those before it may have been used again.
     replay_from: Cell<u64>,
     /// Bytes of the journal after which there must be a checkpoint, for a start holds them in memory.
@@ -78,6 +82,9 @@ impl House {
             is_busy: Cell::new(false),
             checkpoint: RefCell::new(Some(checkpoint)),
             checkpointed: Cell::default(),
+            begun: Cell::default(),
+            durable: Cell::default(),
+            wanted: Cell::default(),
             replay_from: Cell::default(),
             most_replayed,
             reserve,
@@ -123,7 +130,8 @@ impl Shard {
                 || self.journal.files_in_use() > JOURNAL_FILES / 4
                 || self.journal.written_bytes() - self.house.checkpointed.get() > self.house.most_replayed;
             let may_go = self.house.outdated.borrow().iter().any(|log| !log.borrow().is_compacted_now);
-            if (fills && has_room || may_go) && self.try_checkpoint(may_go).await {
+            let is_wanted = self.house.durable.get() < self.house.wanted.get();
+            if (fills && has_room || may_go || is_wanted) && self.try_checkpoint(may_go).await {
                 // Removal gets as much time as the drains had, so that files go as fast as they come.
                 self.remove_outdated(self.io.now().since(began).max(REMOVAL_TURN)).await;
             }
@@ -170,6 +178,17 @@ impl Shard {
             Err(error) => self.judge("a checkpoint", Err(error)).await,
         }
         is_made
+    }
+
+    /// Completes when a checkpoint has the log as it is now; what it does not need any more goes afterwards.
+    pub(super) async fn have_checkpointed(&self, log: &SharedLog) -> io::Result<()> {
+        let wanted = self.house.begun.get() + 1;
+        self.watched.touch(log, &mut log.borrow_mut());
+        self.house.wanted.set(wanted);
+        self.house.outdated.borrow_mut().push(log.clone());
+        self.house.bell.ring();
+        let written = self.drained.until(|| (self.house.durable.get() >= wanted).then_some(Ok(())));
+        futures_lite::future::or(written, async { Err(io::Error::other(self.failure.wait().await)) }).await
     }
 
     /// Logs forget the segments before their starts; gives those that did.
@@ -589,6 +608,7 @@ impl Shard {
         // for lost.
         let is_end = replay_from > self.journal.current_file_sequence();
         let all = checkpoint.wants_snapshot();
+        self.house.begun.update(|begun| begun + 1);
         let written = self.journal.written_bytes();
         let removed = self.removal.removed.borrow().clone();
         let changed = if all { logs(&self.partitions.borrow()) } else { self.watched.changed() };
@@ -624,6 +644,7 @@ impl Shard {
         changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
         self.watched.on_checkpoint();
         self.house.checkpointed.set(written);
+        self.house.durable.set(self.house.begun.get());
         self.house.replay_from.set(replay_from);
         Ok(())
     }

@@ -23,6 +23,7 @@ pub(crate) mod purgatory;
 mod reads;
 mod refusals;
 pub(crate) mod removal;
+pub(crate) mod replicas;
 pub(crate) mod reply;
 mod retention;
 mod role;
@@ -64,9 +65,10 @@ use housekeeping::House;
 use lane::{Lane, Queue};
 use message::{Produced, Reply, Request, owner};
 use moving::Moves;
-use partition::Partition;
+use partition::{Awaited, Partition};
 use purgatory::{PendingAwait, Purgatory};
 use removal::Removal;
+use replicas::Cluster;
 use reply::ReplyTo;
 use retention::SteadyClock;
 use room::Gate;
@@ -89,6 +91,8 @@ pub(crate) struct Shard {
     partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     /// Where the start has found partitions, but for those in the usual directory of the only place.
     found: RefCell<BTreeMap<PartitionId, Found>>,
+    /// `None` of a broker that is alone.
+    cluster: Option<Cluster>,
     coordinators: Coordinators,
     shares: Shares,
     /// Requests to other shards.
@@ -113,6 +117,8 @@ pub(crate) struct Shard {
     watched: Watched,
     /// What has come to compacted logs since the start, in bytes.
     dirtied_bytes: Cell<u64>,
+    /// The log that compaction is at.
+    compacting: Cell<Option<PartitionId>>,
     steady_clock: SteadyClock,
     /// Rings when a log begins later than before, or is gone.
     started: Bell,
@@ -145,8 +151,8 @@ pub(crate) struct Outgoing {
     bell: Bell,
 }
 
-/// A part's answer, and the offset that must be durable for it.
-type Appended = (Produced, Option<(PartitionId, i64)>);
+/// A part's answer, and what it waits for.
+type Appended = (Produced, Option<Awaited>);
 
 /// What a shard starts from.
 pub(crate) struct ShardStart {
@@ -160,6 +166,8 @@ pub(crate) struct ShardStart {
     pub settings: Arc<Settings>,
     /// The image that the shard starts from.
     pub image: Arc<MetadataImage>,
+    /// `None` of a broker that is alone.
+    pub cluster: Option<Cluster>,
     /// What the core's clients see.
     pub shown: ShownImage,
     /// This shard's number, and how many there are.
@@ -211,6 +219,7 @@ impl Shard {
             image: RefCell::new(start.image),
             partitions: RefCell::default(),
             found: RefCell::new(start.found),
+            cluster: start.cluster,
             coordinators: Coordinators::default(),
             shares: Shares::default(),
             outgoing: Outgoing::default(),
@@ -229,6 +238,7 @@ impl Shard {
             house: House::new(start.checkpoint, start.most_replayed, start.reserve),
             watched: Watched::default(),
             dirtied_bytes: Cell::default(),
+            compacting: Cell::default(),
             steady_clock: SteadyClock::after(&start.io, start.clock_s),
             started: Bell::default(),
             opened: OpenSegments::new(&start.descriptors, &start.accounts),
@@ -273,6 +283,10 @@ impl Shard {
         self.io.spawn(Class::Upkeep, self.clone().keep_scrubbing());
         self.io.spawn(Class::Foreground, self.clone().deal_out_disks());
         self.io.spawn(Class::Background, self.clone().keep_moving());
+        if self.cluster.is_some() {
+            self.take_first_roles();
+            self.io.spawn(Class::Replication, self.clone().watch_followers());
+        }
         let image = self.image();
         self.open_coordinators(&image, &MetadataDelta::default());
         let shard = self.clone();

@@ -318,7 +318,7 @@ impl Shard {
     /// Where partitions are, how large they are, and where they are on their way to.
     pub(super) fn log_size(&self, id: PartitionId) -> Option<LogSize> {
         let partitions = self.partitions.borrow();
-        let partition = partitions.get(&id)?;
+        let partition = partitions.get(&id).filter(|partition| partition.is_held())?;
         let (log, wishes) = (partition.log.borrow(), self.moves.wishes.borrow());
         let copy = wishes.get(&id).map(|wish| LogCopy {
             data_dir: wish.to,

@@ -12,30 +12,32 @@ use super::message::{
     EpochEnded, Guard, ListedOffset, MarkerPart, ProducePart, Produced, ReadPart, Verification, VerifyTransaction,
 };
 use super::purgatory::{PendingAwait, PendingProduce};
+use super::replicas::{Replicated, view};
 use super::role::Leader;
-use crate::log::Log;
 use crate::log::cleaner::Compaction;
 use crate::log::drain::SharedLog;
 use crate::log::journal::Journal;
 use crate::log::partition_log::LogConfig;
 use crate::log::producer_state::{Incoming, SequenceCheck};
 use crate::log::retention::Retention;
+use crate::log::{Log, PartitionId};
 use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
-use crate::metadata::partitions::PartitionState;
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::end_transaction_marker;
 use crate::record::validate::{Append, Origin, Rejected};
 use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
 
-/// A partition that this core leads.
+/// A partition that this core has a replica of.
 pub(crate) struct Partition {
     /// Its log.
     pub log: SharedLog,
     /// `topic-partition`, for messages.
     pub name: Rc<str>,
+    /// `None` on a broker that is alone, and during a start.
+    pub(super) replicated: Option<Box<Replicated>>,
     home: Home,
     role: Leader,
     rules: TopicRules,
@@ -80,6 +82,19 @@ impl BatchRules {
     ) -> Result<Validated<'a>, Rejected> {
         validate(&part.records, &self.topic, &self.append(version, now_ms), scratch)
     }
+}
+
+/// What an answer waits for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Awaited {
+    /// The partition.
+    pub id: PartitionId,
+    /// The epoch in which it was appended: in another one these offsets may be other records'.
+    pub epoch: i32,
+    /// One past its last offset.
+    pub end: i64,
+    /// Whether it has to be committed, or only durable here.
+    pub on_all: bool,
 }
 
 /// A batch that has been judged.
@@ -137,12 +152,13 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
 }
 
 impl Partition {
-    /// The leader of `log`, which counts its producers already, as the image has it.
+    /// That of `log`, which counts its producers already. It does not lead yet.
     pub(crate) fn new(log: Log, home: Home, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
             name: format!("{}-{}", topic.name, log.id.partition).into(),
             log: Rc::new(RefCell::new(log)),
+            replicated: None,
             home,
             role: Leader::new(memory),
             rules: TopicRules::default(),
@@ -150,8 +166,7 @@ impl Partition {
             deletes: true,
             is_internal: is_internal(&topic.name),
         };
-        let index = partition.log.borrow().id.partition;
-        partition.apply(config, &topic.partitions[index as usize]);
+        partition.apply(config);
         partition
     }
 
@@ -170,24 +185,65 @@ impl Partition {
         self.rules.max_message_bytes
     }
 
-    /// What the newest image says, and the topic's settings in force.
-    pub(crate) fn apply(&mut self, config: &TopicConfig, state: &PartitionState) {
+    /// The topic's settings in force.
+    pub(crate) fn apply(&mut self, config: &TopicConfig) {
         self.rules = topic_rules(config);
         self.relaxed = config.durability_relaxed;
         self.deletes = config.delete;
-        let mut log = self.log.borrow_mut();
-        log.configure(log_config(config, self.is_internal));
-        assert!(state.leader_epoch >= self.role.epoch, "{}: a leader epoch does not go back", self.name);
-        if state.leader_epoch > self.role.epoch {
-            self.role.epoch = state.leader_epoch;
-            let end = log.log_end_offset();
-            log.epochs().assign(state.leader_epoch, end);
-        }
+        self.log.borrow_mut().configure(log_config(config, self.is_internal));
     }
 
-    /// One past the last record that is on stable storage of every replica in sync: there is this one.
+    /// From now on it leads, in that epoch.
+    pub(crate) fn lead(&mut self, epoch: i32) {
+        assert!(epoch >= self.role.epoch, "{}: a leader epoch does not go back", self.name);
+        (self.role.epoch, self.role.leads) = (epoch, true);
+        let mut log = self.log.borrow_mut();
+        let end = log.log_end_offset();
+        log.epochs().assign(epoch, end);
+    }
+
+    /// It leads no more: who waits is told to look elsewhere. Markers that it takes as a follower void no guard, so that none may stay.
+    pub(super) fn resign(&mut self) {
+        self.close(ErrorCode::NotLeaderOrFollower);
+        self.role.verifications.void_all();
+        self.role.leads = false;
+    }
+
+    /// The epoch in which it leads, if it does.
+    pub(crate) fn leads_in(&self) -> Option<i32> {
+        self.role.leads.then_some(self.role.epoch)
+    }
+
+    /// Whether it leads, and nobody can have taken its place without its knowing.
+    pub(crate) fn serves(&self) -> bool {
+        self.role.leads && self.replicated.as_ref().is_none_or(|it| it.serves())
+    }
+
+    /// Whether anything can be committed (`min.insync.replicas`).
+    pub(crate) fn has_enough_replicas(&self) -> bool {
+        self.replicated.as_ref().is_none_or(|it| it.replica().has_enough_replicas())
+    }
+
+    /// Whether it is more than what a reassignment has left.
+    pub(crate) fn is_held(&self) -> bool {
+        self.replicated.as_ref().is_none_or(|it| it.is_held())
+    }
+
+    /// Where the log begins on stable storage of all replicas in sync.
+    pub(crate) fn start_on_all(&self) -> i64 {
+        let log = self.log.borrow();
+        self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().start_on_all(view(&log)))
+    }
+
+    /// NONE, or why no reader is shown an end: a new leader may be behind what the one before it has shown (R17).
+    pub(crate) fn check_shown(&self) -> ErrorCode {
+        let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
+        if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
+    }
+
+    /// One past the last record that is on stable storage of every replica in sync.
     pub(crate) fn committed_end(&self) -> i64 {
-        self.log.borrow().durable_end_offset()
+        self.log.borrow().committed_end()
     }
 
     /// One past the last offset that anyone may see.
@@ -196,7 +252,7 @@ impl Partition {
         if planted!(HighWatermarkIsLogEnd) {
             return log.log_end_offset();
         }
-        let high_watermark = log.durable_end_offset();
+        let high_watermark = log.committed_end();
         assert!(high_watermark <= log.log_end_offset(), "nothing is committed that is not in the log");
         high_watermark
     }
@@ -206,9 +262,9 @@ impl Partition {
         if read_committed { self.log.borrow().last_stable_offset() } else { self.high_watermark() }
     }
 
-    /// Whether producers are answered before the flush.
-    pub(crate) fn is_relaxed(&self) -> bool {
-        self.relaxed
+    /// Whether a producer is answered before the flush. One that asks for all replicas never is, where there are others.
+    pub(crate) fn is_relaxed(&self, acks: i16) -> bool {
+        self.relaxed && (acks != -1 || self.replicated.as_ref().is_none_or(|it| !it.has_followers()))
     }
 
     /// Whether its oldest records may go when the disk runs full: not what coordinators keep.
@@ -232,14 +288,18 @@ impl Partition {
     /// Where the log begins when the broker itself has given up what is before `offset`.
     ///
     /// # Errors
-    /// OFFSET_OUT_OF_RANGE.
+    /// OFFSET_OUT_OF_RANGE; NOT_LEADER_OR_FOLLOWER, also while a new leader does not know yet what is committed.
     pub(crate) fn own_start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
+        if !self.serves() || self.check_shown() != ErrorCode::None {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
         (0..=self.high_watermark()).contains(&offset).then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
     }
 
     /// NONE, or why a client that believes in `epoch` is turned away (KIP-320).
     pub(crate) fn check_epoch(&self, epoch: i32) -> ErrorCode {
         match epoch {
+            _ if !self.role.leads => ErrorCode::NotLeaderOrFollower,
             -1 => ErrorCode::None,
             epoch if epoch < self.role.epoch => ErrorCode::FencedLeaderEpoch,
             epoch if epoch > self.role.epoch => ErrorCode::UnknownLeaderEpoch,
@@ -250,8 +310,11 @@ impl Partition {
     /// What a batch's bytes must keep to, which is checked before there need be room for it.
     ///
     /// # Errors
-    /// KAFKA_STORAGE_ERROR if it takes no batches, NOT_LEADER_OR_FOLLOWER while its end is cut off.
+    /// KAFKA_STORAGE_ERROR if it takes no batches, NOT_LEADER_OR_FOLLOWER unless it serves.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
+        if !self.serves() {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
         if self.log.borrow().is_suspended() || self.log.borrow().is_broken() || self.home.is_full() {
             return Err(ErrorCode::KafkaStorageError);
         }
@@ -332,16 +395,22 @@ impl Partition {
         self.role.epoch
     }
 
-    /// Ends a transaction: gives the offset that must be durable. The journal has room.
+    /// Ends a transaction: gives what its answer waits for. The journal has room.
     ///
     /// # Errors
-    /// INVALID_PRODUCER_EPOCH, TRANSACTION_COORDINATOR_FENCED or KAFKA_STORAGE_ERROR.
+    /// INVALID_PRODUCER_EPOCH, TRANSACTION_COORDINATOR_FENCED; or why it takes none now.
     pub(crate) fn append_marker(
         &mut self,
         journal: &Journal,
         part: &MarkerPart,
         now_ms: i64,
-    ) -> Result<i64, ErrorCode> {
+    ) -> Result<Awaited, ErrorCode> {
+        if !self.serves() {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        if !self.has_enough_replicas() {
+            return Err(ErrorCode::NotEnoughReplicas);
+        }
         let mut log = self.log.borrow_mut();
         if log.is_suspended() || log.is_broken() {
             return Err(ErrorCode::KafkaStorageError);
@@ -353,11 +422,13 @@ impl Partition {
         self.role.verifications.ended(part.marker.producer_id, part.marker.producer_epoch, part.bumped);
         let bytes = end_transaction_marker(&part.marker, now_ms);
         let view = BatchView::parse(&bytes).expect("a marker parses");
-        Ok(log.append(journal, &view, self.role.epoch).end_offset)
+        let end = log.append(journal, &view, self.role.epoch).end_offset;
+        Ok(Awaited { id: log.id, epoch: self.role.epoch, end, on_all: true })
     }
 
     /// Judges the producer's sequence and transaction and appends. The journal has room.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &Validated<'_>, guard: Option<Guard>) -> Outcome {
+        assert!(self.role.leads, "{}: only a leader gives offsets", self.name);
         let committed_end = self.committed_end();
         let mut log = self.log.borrow_mut();
         let log_start_offset = log.log_start_offset();
@@ -411,6 +482,7 @@ impl Partition {
 
     /// Appends a batch that this broker itself made. The journal has room.
     pub(crate) fn append_own(&mut self, journal: &Journal, batch: &[u8]) {
+        assert!(self.role.leads, "{}: only a leader gives offsets", self.name);
         let view = BatchView::parse(batch).expect("the broker's own batches parse");
         if view.attributes().is_transactional() {
             self.role.verifications.opened(view.producer_id());
@@ -418,15 +490,31 @@ impl Partition {
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Answers the part when the committed end has reached `end_offset`.
-    pub(crate) fn wait_committed(&mut self, end_offset: i64, pending: &Rc<PendingProduce>, part: usize) {
-        let at = self.role.produces.iter().rposition(|waiting| waiting.0 <= end_offset).map_or(0, |before| before + 1);
-        self.role.produces.insert(at, (end_offset, pending.clone(), part));
+    /// Settles the part when what it waits for has come, or cannot any more.
+    pub(crate) fn wait_committed(&mut self, awaited: Awaited, pending: &Rc<PendingProduce>, part: usize) {
+        let (Awaited { epoch, end, on_all, .. }, durable_end) = (awaited, self.log.borrow().durable_end_offset());
+        match () {
+            () if self.leads_in() != Some(epoch) => pending.settle(part, Some(ErrorCode::NotLeaderOrFollower)),
+            () if end <= if on_all { self.committed_end() } else { durable_end } => pending.settle(part, None),
+            () if on_all && !self.has_enough_replicas() => {
+                pending.settle(part, Some(ErrorCode::NotEnoughReplicasAfterAppend))
+            }
+            () => {
+                let waiting = if on_all { &mut self.role.produces } else { &mut self.role.flushes };
+                let at = waiting.iter().rposition(|other| other.0 <= end).map_or(0, |before| before + 1);
+                waiting.insert(at, (end, pending.clone(), part));
+            }
+        }
+    }
+
+    /// Who waits for all replicas does so in vain, for now.
+    pub(super) fn refuse_uncommitted(&mut self, error: ErrorCode) {
+        self.role.produces.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
     }
 
     /// Answers the reader when there is something at or above `seen_end`; false if there is already.
     pub(crate) fn wait_news(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
-        if self.visible_end(read_committed) > seen_end {
+        if !self.role.leads || self.visible_end(read_committed) > seen_end {
             return false;
         }
         let received = self.log.borrow().received_before(self.visible_end(read_committed));
@@ -434,12 +522,14 @@ impl Partition {
         true
     }
 
-    /// The committed end has moved.
+    /// The durable end has moved, or the committed one.
     pub(crate) fn on_committed(&mut self) {
-        let committed_end = self.committed_end();
-        while self.role.produces.front().is_some_and(|(end, _, _)| *end <= committed_end) {
-            let (_, pending, part) = self.role.produces.pop_front().expect("there is a front");
-            pending.settle(part, None);
+        let ends = [self.committed_end(), self.log.borrow().durable_end_offset()];
+        for (waiting, reached) in [&mut self.role.produces, &mut self.role.flushes].into_iter().zip(ends) {
+            while waiting.front().is_some_and(|(end, _, _)| *end <= reached) {
+                let (_, pending, part) = waiting.pop_front().expect("there is a front");
+                pending.settle(part, None);
+            }
         }
         if !self.role.readers.is_empty() {
             self.role.readers.show(|read_committed| {
@@ -451,17 +541,21 @@ impl Partition {
 
     /// The partition leaves this core: who waits is told to look elsewhere.
     pub(crate) fn close(&mut self, error: ErrorCode) {
-        self.role.produces.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
+        self.refuse_uncommitted(error);
+        self.role.flushes.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
         self.role.readers.answer_all();
     }
 
     /// The frame of a read's answer: the ends, and whether `offset` can be read (Kafka's checks, in order).
     pub(crate) fn read_frame(&self, current_leader_epoch: i32, last_fetched_epoch: i32, offset: i64) -> ReadPart {
-        let epoch_error = self.check_epoch(current_leader_epoch);
-        if epoch_error != ErrorCode::None {
-            return ReadPart::refused(epoch_error);
-        }
         let high_watermark = self.high_watermark();
+        // What is committed stays true. That there is no more, a leader cannot say that may have been replaced.
+        let cut_off =
+            if offset >= high_watermark && !self.serves() { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None };
+        let errors = [self.check_epoch(current_leader_epoch), self.check_shown(), cut_off];
+        if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
+            return ReadPart::refused(error);
+        }
         let mut log = self.log.borrow_mut();
         let frame = ReadPart {
             high_watermark,
@@ -493,8 +587,9 @@ impl Partition {
         if error != ErrorCode::None {
             return EpochEnded { error, leader_epoch: -1, end_offset: -1 };
         }
-        let end = self.committed_end();
+        // The committed end of a new leader may be below what a reader has had.
         let mut log = self.log.borrow_mut();
+        let end = log.durable_end_offset();
         let (leader_epoch, end_offset) = log.epochs().end_of(leader_epoch, end);
         EpochEnded { error, leader_epoch, end_offset }
     }

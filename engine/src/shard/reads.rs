@@ -59,13 +59,13 @@ impl Shard {
         left: usize,
         at_least_one: bool,
     ) -> ReadPart {
-        let (frame, log, committed_end) = {
+        let (frame, log, committed_end, epoch) = {
             let partitions = self.partitions.borrow();
             let Some(partition) = partitions.get(&from.id) else {
                 return ReadPart::refused(ErrorCode::NotLeaderOrFollower);
             };
             let frame = partition.read_frame(from.current_leader_epoch, from.last_fetched_epoch, from.offset);
-            (frame, partition.log.clone(), partition.committed_end())
+            (frame, partition.log.clone(), partition.committed_end(), partition.leads_in())
         };
         if frame.error != ErrorCode::None || frame.diverging_epoch.is_some() {
             return frame;
@@ -76,7 +76,7 @@ impl Shard {
         loop {
             let gone_to = log.borrow().gone_to();
             let found = reader::read(&self.io, &log, &self.opened, from.offset, bound, most, at_least_one).await;
-            if let Some(error) = gone(&log, from.offset) {
+            if let Some(error) = self.void(&log, epoch, from.offset) {
                 return ReadPart::refused(error);
             }
             let records = match found {
@@ -89,7 +89,7 @@ impl Shard {
                 true => self.with_aborted(from, &log, records, &frame).await,
                 false => ReadPart { records, ..frame.clone() },
             };
-            if let Some(error) = gone(&log, from.offset) {
+            if let Some(error) = self.void(&log, epoch, from.offset) {
                 return ReadPart::refused(error);
             }
             // What told that some of them were aborted may have gone meanwhile: then they have gone too.
@@ -97,6 +97,12 @@ impl Shard {
                 return part;
             }
         }
+    }
+
+    /// Why a read is void that has begun while it led in `epoch`: as a follower of an unclean leader it may have been cut since.
+    fn void(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
+        let has_resigned = self.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.leads_in() != epoch);
+        has_resigned.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
     }
 
     /// The records with the aborted transactions that a reader must leave out of them.
@@ -134,8 +140,10 @@ impl Shard {
         let (log, end) = {
             let partitions = self.partitions.borrow();
             let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
-            let error = partition.check_epoch(part.current_leader_epoch);
-            if error != ErrorCode::None {
+            let cut_off = if partition.serves() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
+            let shown = if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_shown() };
+            let errors = [partition.check_epoch(part.current_leader_epoch), cut_off, shown];
+            if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
                 return unknown(error);
             }
             if let Some(named) = partition.named_offset(part.timestamp, part.read_committed) {

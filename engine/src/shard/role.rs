@@ -1,6 +1,4 @@
-//! What this broker is to a partition: its leader, who judges producers, and knows who waits for what.
-//!
-//! It is the one role that there is while there is one broker; a follower will have none of this.
+//! What this broker keeps for a partition as its leader, who judges producers, and knows who waits for what.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,10 +10,14 @@ use crate::log::producer_memory::ProducerMemory;
 
 /// What a leader keeps besides the log.
 pub(super) struct Leader {
-    /// Since when it leads: grows with each new leader.
+    /// The epoch in which it leads, or did last.
     pub epoch: i32,
+    /// Whether it does now.
+    pub leads: bool,
     /// Produces by the end offset that must be committed, in offset order but for duplicates.
     pub produces: VecDeque<(i64, Rc<PendingProduce>, usize)>,
+    /// Likewise those with acks=1, for which it is enough that it is durable here.
+    pub flushes: VecDeque<(i64, Rc<PendingProduce>, usize)>,
     /// Readers, the end that each has seen, and whether it reads committed records alone.
     pub readers: Rc<Readers>,
     /// Transactions that producers may open.
@@ -29,6 +31,8 @@ impl Leader {
     pub(super) fn new(memory: ProducerMemory) -> Leader {
         Leader {
             epoch: -1,
+            leads: false,
+            flushes: VecDeque::new(),
             produces: VecDeque::new(),
             readers: Rc::default(),
             verifications: Verifications::new(memory.clone()),

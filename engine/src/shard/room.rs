@@ -105,7 +105,7 @@ impl Shard {
 
     /// Whether there is memory for what is in no segment yet. Logs whose segment cannot be written may take the
     /// tail cache's besides.
-    fn has_memory(&self) -> bool {
+    pub(super) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.tails.most_undrained || undrained == 0
     }

@@ -10,8 +10,9 @@ use std::time::Duration;
 use super::Shard;
 use super::message::{
     ActiveProducer, EndTransactionMarker, Guard, MarkerPart, PartitionId, Produced, Reply, Request, Verification,
-    VerifyTransaction, owner,
+    VerifyTransaction,
 };
+use super::partition::{Awaited, Partition};
 use super::purgatory::PendingProduce;
 use super::reply::ReplyTo;
 use crate::coordinator::{Markers, Producer};
@@ -21,14 +22,14 @@ use crate::record::control::MARKER_SIZE;
 
 impl Shard {
     pub(super) fn verify_transaction(&self, wanted: &VerifyTransaction) -> Result<Verification, ErrorCode> {
-        match self.partitions.borrow_mut().get_mut(&wanted.id) {
+        match self.partitions.borrow_mut().get_mut(&wanted.id).filter(|partition| partition.serves()) {
             Some(partition) => Ok(partition.verify_transaction(wanted)),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }
     }
 
     pub(super) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
-        match self.partitions.borrow().get(id) {
+        match self.partitions.borrow().get(id).filter(|partition| partition.serves()) {
             Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }
@@ -41,7 +42,7 @@ impl Shard {
         producer: Producer,
         guard: Option<Guard>,
     ) -> Result<(), ErrorCode> {
-        match self.partitions.borrow_mut().get_mut(&id) {
+        match self.partitions.borrow_mut().get_mut(&id).filter(|partition| partition.serves()) {
             Some(partition) => partition.check_own(producer.id, producer.epoch, guard),
             None => Err(ErrorCode::NotCoordinator),
         }
@@ -53,18 +54,18 @@ impl Shard {
         for part in &parts {
             ends.push(self.append_marker(part).await);
         }
-        let result = |end: &Result<i64, ErrorCode>| Produced::refused(end.err().unwrap_or(ErrorCode::None));
+        let result = |end: &Result<Awaited, ErrorCode>| Produced::refused(end.err().unwrap_or(ErrorCode::None));
         let (results, waiting) = (ends.iter().map(result).collect(), ends.iter().map(Result::is_ok).collect());
         let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, errors);
-        for (index, (part, end)) in parts.iter().zip(ends).enumerate() {
-            if let Ok(end) = end {
-                self.settle_when_durable(part.id, end, &pending, index);
+        for (index, end) in ends.into_iter().enumerate() {
+            if let Ok(awaited) = end {
+                self.settle_when_durable(awaited, &pending, index);
             }
         }
     }
 
-    /// Gives the offset that must be durable.
-    async fn append_marker(&self, part: &MarkerPart) -> Result<i64, ErrorCode> {
+    /// Gives what its answer waits for.
+    async fn append_marker(&self, part: &MarkerPart) -> Result<Awaited, ErrorCode> {
         loop {
             if !self.takes_own_appends() {
                 return Err(ErrorCode::KafkaStorageError);
@@ -81,6 +82,7 @@ impl Shard {
         let mut partitions = self.partitions.borrow_mut();
         let partition = partitions.get_mut(&part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
         let end = partition.append_marker(&self.journal, part, self.io.wall_clock_ms())?;
+        self.tell_followers(partition);
         drop(partitions);
         self.coordinator_sees_marker(part.id, part.marker.producer_id, part.marker.committed);
         Ok(end)
@@ -110,12 +112,14 @@ impl Shard {
             .iter()
             .flat_map(|(topic, indexes)| indexes.iter().map(|index| (topic.clone(), *index)))
             .collect();
-        let mut pause = FIRST_PAUSE;
+        let leads_in = || self.partitions.borrow().get(&coordinator).and_then(Partition::leads_in);
+        let (mut pause, epoch) = (FIRST_PAUSE, leads_in());
         loop {
-            if !self.coordinators.has_seat(coordinator) {
+            // Under a later epoch of this broker they could end a transaction that another coordinator has begun since.
+            let Some(epoch) = epoch.filter(|_| epoch == leads_in() && self.coordinators.has_seat(coordinator)) else {
                 return false;
-            }
-            left = self.write_once(coordinator, markers, left).await;
+            };
+            left = self.write_once(epoch, markers, left).await;
             if left.is_empty() {
                 return true;
             }
@@ -126,14 +130,12 @@ impl Shard {
     }
 
     /// Tries each partition once, and gives those that still lack their marker.
-    async fn write_once(self: &Rc<Shard>, coordinator: PartitionId, markers: &Markers, left: Vec<Named>) -> Vec<Named> {
-        let coordinator_epoch =
-            self.partitions.borrow().get(&coordinator).map_or(0, |partition| partition.leader_epoch());
+    async fn write_once(self: &Rc<Shard>, coordinator_epoch: i32, markers: &Markers, left: Vec<Named>) -> Vec<Named> {
         let Producer { id: producer_id, epoch: producer_epoch } = markers.producer;
         let marker =
             EndTransactionMarker { committed: markers.committed, producer_id, producer_epoch, coordinator_epoch };
         let image = self.image.borrow().clone();
-        let mut by_shard: BTreeMap<usize, Vec<(Named, MarkerPart)>> = BTreeMap::new();
+        let mut by_shard: BTreeMap<(i32, usize), Vec<(Named, MarkerPart)>> = BTreeMap::new();
         for (topic, partition) in left {
             // What is deleted needs no marker.
             let Some(found) = image.topic(&topic).filter(|found| (partition as usize) < found.partitions.len()) else {
@@ -141,12 +143,12 @@ impl Shard {
             };
             let id = PartitionId { topic_id: found.id, partition };
             let part = MarkerPart { id, marker, bumped: markers.bumped };
-            by_shard.entry(owner(id, self.shards)).or_default().push(((topic, partition), part));
+            by_shard.entry(self.place_of_leader(&image, id)).or_default().push(((topic, partition), part));
         }
         let mut asked = Vec::with_capacity(by_shard.len());
-        for (shard, parts) in by_shard {
+        for parts in by_shard.into_values() {
             let (names, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-            asked.push((names, self.ask(shard, Request::WriteMarkers(parts))));
+            asked.push((names, self.ask_leader(parts[0].id, Request::WriteMarkers(parts))));
         }
         let mut lacking = Vec::new();
         for (names, reply) in asked {
@@ -184,7 +186,7 @@ const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 /// How long markers that were refused wait for their second try; doubled each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 /// The longest such pause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
 fn errors(results: Vec<Produced>) -> Reply {
     Reply::WriteMarkers(results.into_iter().map(|result| result.error).collect())

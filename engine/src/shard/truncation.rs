@@ -18,11 +18,15 @@ impl Shard {
         ends
     }
 
-    async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
+    pub(super) fn means_of_cut(&self) -> Means<'_> {
+        let (io, journal, failure) = (&self.io, &self.journal, &self.failure);
+        Means { io, journal, failure, places: &self.places, opened: &self.opened }
+    }
+
+    pub(super) async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
         let log = self.partitions.borrow().get(&id).map(|partition| partition.log.clone());
         let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
-        let (io, journal, failure) = (&self.io, &self.journal, &self.failure);
-        let means = Means { io, journal, failure, places: &self.places, opened: &self.opened };
+        let means = self.means_of_cut();
         // Meanwhile checkpoints look at it, and wait for its end.
         self.watched.touch(&log, &mut log.borrow_mut());
         let result = truncation::truncate(&means, &log, at).await;

@@ -83,6 +83,13 @@ impl Verifications {
         guard
     }
 
+    /// No guard that it has given holds any more.
+    pub(crate) fn void_all(&mut self) {
+        std::mem::take(&mut self.entries.borrow_mut().0)
+            .values()
+            .for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
+    }
+
     fn remove(&mut self, producer_id: i64) {
         if let Some(entry) = self.entries.borrow_mut().0.remove(&producer_id) {
             self.memory.leave(entry.place, PRODUCER_NOTE_BYTES);

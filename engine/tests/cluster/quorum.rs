@@ -7,12 +7,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::controller::brokers::Doubts;
 use engine::controller::sessions::Timing;
-use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine::controller::{Bounds, ControllerReply, ControllerRequest, NewTopic};
 use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::link::frame::{self, Sender};
-use engine::metadata::brokers::Broker;
+use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
 use engine::metadata::{MetadataImage, Settings};
 use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
@@ -35,6 +36,8 @@ struct Cluster {
     world: World,
     /// Their ids count from 0.
     nodes: Vec<Node>,
+    /// So many of them, the first ones, found the cluster.
+    listed: usize,
     /// The first image that was seen of each offset.
     images: RefCell<BTreeMap<i64, Arc<MetadataImage>>>,
     /// Topics of which a controller has said that they are made, and blocks of producer ids that it has given out.
@@ -53,8 +56,16 @@ impl Cluster {
             seen_offset: Cell::new(-1),
             error: Rc::default(),
         };
-        let nodes = (0..nodes).map(node).collect();
-        Cluster { world, nodes, images: RefCell::default(), made: Rc::default(), blocks: Rc::default(), asked: 0 }
+        let (listed, nodes) = (nodes, (0..nodes).map(node).collect());
+        Cluster {
+            world,
+            nodes,
+            listed,
+            images: RefCell::default(),
+            made: Rc::default(),
+            blocks: Rc::default(),
+            asked: 0,
+        }
     }
 
     /// Three that are whole, with a topic on all of them.
@@ -63,25 +74,69 @@ impl Cluster {
         (0..3).for_each(|id| cluster.start(id));
         cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
         cluster.ask(cluster.active().expect("it is whole"), 3);
-        cluster.wait_for("a topic", ms(100), |it| it.is_whole() && !it.made.borrow().is_empty());
+        cluster.wait_for("a topic", ms(200), |it| it.is_whole() && !it.made.borrow().is_empty());
         cluster
     }
 
     fn start(&mut self, id: usize) {
         let address = |node: &Node| SocketAddr::new(self.world.address(node.machine), PORT);
+        let own = address(&self.nodes[id]);
         let config = MemberConfig {
             directory: self.nodes[id].directory.clone().into(),
-            controllers: (0..).zip(self.nodes.iter().map(address)).collect(),
-            broker: Broker { id: id as i32, shards: 1, ..Broker::default() },
+            controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
+            listen: own,
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
             timing: Timing::default(),
+            bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },
+            snapshot_after_bytes: Some(500).filter(|_| self.world.seed() % 2 == 0),
         };
+        let endpoints =
+            vec![Endpoint { listener: CLUSTER_LISTENER.to_owned(), host: own.ip().to_string(), port: PORT }];
         let node = &mut self.nodes[id];
         node.member = Rc::default();
         self.world.start(node.machine, 1, |io| {
+            let (member, broker) =
+                (node.member.clone(), Broker { shards: 1, endpoints: endpoints.clone(), ..Broker::default() });
+            io.spawn(Class::Foreground, async move {
+                member.register(broker, Doubts::default(), false).await;
+                member.be_ready().await;
+            });
             let (run, error) = (node.member.clone().run(io, config.clone()), node.error.clone());
             async move { drop(error.replace(run.await.err().map(|error| error.to_string()))) }
         });
+    }
+
+    /// Has a node ask the controller; the cell gets the reply.
+    fn send(&self, id: usize, request: ControllerRequest) -> Rc<RefCell<Option<ControllerReply>>> {
+        let (io, told) = (self.world.io(self.nodes[id].machine, 0), Rc::new(RefCell::new(None)));
+        let (reply, of_task) = (self.nodes[id].member.ask(&io, request), told.clone());
+        io.spawn(Class::Foreground, async move { drop(of_task.replace(reply.await)) });
+        told
+    }
+
+    fn reply(&self, id: usize, request: ControllerRequest) -> ControllerReply {
+        let told = self.send(id, request);
+        self.wait_for("a reply", ms(15_000), |_| told.borrow().is_some());
+        told.take().expect("it has come")
+    }
+
+    /// The request that gives a registered node a vote, or takes that which it has, by what node `by` knows.
+    fn change_of_vote(&self, by: usize, id: usize) -> Option<ControllerRequest> {
+        let (image, id) = (self.nodes[by].member.image(), id as i32);
+        if let Some(voter) = image.voters.get(&id) {
+            return Some(ControllerRequest::RemoveVoter(id, voter.directory_id));
+        }
+        let broker = image.brokers.get(&id)?;
+        Some(ControllerRequest::AddVoter(
+            id,
+            Voter { directory_id: broker.directories[0], address: broker.cluster_address()? },
+        ))
+    }
+
+    fn change_vote(&self, by: usize, id: usize) -> Result<(), ErrorCode> {
+        let reply = self.reply(by, self.change_of_vote(by, id).expect("it is registered"));
+        let ControllerReply::Done(result) = reply else { unreachable!("{reply:?}") };
+        result.map_err(|refusal| refusal.error)
     }
 
     fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
@@ -99,9 +154,10 @@ impl Cluster {
             NewTopic { name: format!("t{}", self.asked), partitions: 6, replication_factor, ..NewTopic::default() };
         let create = ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false };
         for request in [create, ControllerRequest::AllocateProducerIds { count: 1_000 }] {
-            let (member, made, blocks) = (self.nodes[id].member.clone(), self.made.clone(), self.blocks.clone());
-            self.world.io(self.nodes[id].machine, 0).spawn(Class::Foreground, async move {
-                match member.ask(request).await {
+            let (io, made, blocks) = (self.world.io(self.nodes[id].machine, 0), self.made.clone(), self.blocks.clone());
+            let reply = self.nodes[id].member.ask(&io, request);
+            io.spawn(Class::Foreground, async move {
+                match reply.await {
                     Some(ControllerReply::CreateTopics(topics)) => {
                         made.borrow_mut()
                             .extend(topics.into_iter().filter_map(|it| Some((it.name, it.result.ok()?.id))));
@@ -123,17 +179,9 @@ impl Cluster {
     fn check_a_topic(&self, id: usize) -> Result<(), ErrorCode> {
         let topic =
             NewTopic { name: "checked".to_owned(), partitions: 1, replication_factor: 1, ..NewTopic::default() };
-        let (member, answer) = (self.nodes[id].member.clone(), Rc::new(Cell::new(None)));
-        let (request, told) =
-            (ControllerRequest::CreateTopics { topics: vec![topic], validate_only: true }, answer.clone());
-        self.world.io(self.nodes[id].machine, 0).spawn(Class::Foreground, async move {
-            let Some(ControllerReply::CreateTopics(topics)) = member.ask(request).await else {
-                unreachable!("it runs")
-            };
-            told.set(Some(topics[0].result.as_ref().map(drop).map_err(|refusal| refusal.error)));
-        });
-        self.wait_for("a reply", ms(5_000), |_| answer.get().is_some());
-        answer.get().expect("it has come")
+        let reply = self.reply(id, ControllerRequest::CreateTopics { topics: vec![topic], validate_only: true });
+        let ControllerReply::CreateTopics(topics) = reply else { unreachable!("{reply:?}") };
+        topics[0].result.as_ref().map(drop).map_err(|refusal| refusal.error)
     }
 
     /// An image is its offset's, on whichever node, in whichever life.
@@ -198,6 +246,8 @@ fn live_and_count(seed: u64) -> (usize, u64) {
     let mut chance = Chance::new(seed);
     let count = if seed % 4 == 3 { 5 } else { 3 };
     let mut cluster = Cluster::new(seed, count, Faults::swarm(seed, false));
+    let changes_voters = seed % 3 == 1;
+    cluster.listed = if changes_voters { 1 + chance.below(3) as usize } else { count };
     for _ in 0..120 {
         let any = chance.below(count as u64) as usize;
         let id = cluster.active().filter(|_| chance.below(2) == 0).unwrap_or(any);
@@ -217,6 +267,11 @@ fn live_and_count(seed: u64) -> (usize, u64) {
             4 if is_running => cluster.world.pause(machine, ms(chance.below(3_000))),
             5 if any != id => cluster.world.cut(machine, cluster.nodes[any].machine),
             6..=8 => cluster.world.heal(),
+            9..=14 if is_running && changes_voters => {
+                // Who has applied nothing finds the cluster by a listed voter alone.
+                let whose = chance.below(count as u64) as usize;
+                cluster.change_of_vote(id, whose).filter(|_| whose > 0).map(|request| cluster.send(id, request));
+            }
             _ => {}
         }
         cluster.run_for(ms(chance.below(500)));
@@ -313,10 +368,10 @@ fn a_controller_that_is_cut_off_confirms_nothing_also_if_nothing_would_change() 
 }
 
 #[test]
-fn a_node_without_a_founding_says_that_it_is_no_controller() {
+fn a_node_without_a_founding_says_that_no_controller_answers() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     cluster.start(0);
-    assert_eq!(cluster.check_a_topic(0), Err(ErrorCode::NotController));
+    assert_eq!(cluster.check_a_topic(0), Err(ErrorCode::RequestTimedOut));
 }
 
 #[test]
@@ -372,6 +427,71 @@ fn a_blank_disk_has_no_vote() {
 }
 
 #[test]
+fn a_lost_disk_of_a_voter_is_replaced() {
+    for seed in 0..4 {
+        let mut cluster = Cluster::whole(seed);
+        for _ in 0..10 {
+            cluster.ask(0, 3);
+            cluster.run_for(ms(50));
+        }
+        cluster.world.crash(cluster.nodes[2].machine, CrashKind::Kill);
+        cluster.nodes[2].directory = "/blank".to_owned();
+        cluster.start(2);
+        cluster.wait_for("its return as a broker", ms(5_000), Cluster::is_whole);
+        assert_eq!([cluster.change_vote(2, 2), cluster.change_vote(2, 2)], [Ok(()), Ok(())]);
+        cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
+        assert_eq!(cluster.check_a_topic(1), Ok(()), "with its vote two are a majority");
+    }
+}
+
+#[test]
+fn one_voter_becomes_three_and_leaves() {
+    for seed in 0..4 {
+        let mut cluster = Cluster { listed: 1, ..Cluster::new(seed, 3, Faults::none()) };
+        (0..3).for_each(|id| cluster.start(id));
+        cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
+        assert_eq!(cluster.change_vote(0, 0), Err(ErrorCode::VoterNotFound), "the last one stays");
+        cluster.world.pause(cluster.nodes[1].machine, ms(7_000));
+        cluster.run_for(ms(6_000));
+        assert_eq!(cluster.change_vote(0, 1), Err(ErrorCode::RequestTimedOut), "it does not follow");
+        cluster.run_for(ms(3_000));
+        assert_eq!([1, 2, 0].map(|id| cluster.change_vote(0, id)), [Ok(()); 3]);
+        cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
+        assert_eq!(cluster.check_a_topic(1), Ok(()));
+    }
+}
+
+#[test]
+fn a_snapshot_bounds_the_log_and_brings_back_who_was_away() {
+    let mut cluster = Cluster::whole(0);
+    let (active, away) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("it is whole");
+    cluster.world.crash(cluster.nodes[away].machine, CrashKind::Kill);
+    for _ in 0..1_500 {
+        cluster.reply(active, ControllerRequest::AllocateProducerIds { count: 1 });
+    }
+    let longest = cluster.world.files(cluster.nodes[active].machine).into_iter().map(|(_, bytes)| bytes).max();
+    assert!(longest < Some(1_500 * 4096 / 2), "each entry has taken a block: {longest:?}");
+    cluster.start(away);
+    cluster.wait_for("its return", ms(2_000), Cluster::is_whole);
+    cluster.world.crash(cluster.nodes[active].machine, CrashKind::Kill);
+    assert_eq!(cluster.check_a_topic(away), Ok(()), "it votes again");
+}
+
+#[test]
+fn a_request_that_is_sent_again_is_decided_once() {
+    let mut cluster = Cluster::whole(1);
+    let (active, asker) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("it is whole");
+    cluster.ask(asker, 1);
+    // Its reply is held up, until it has been sent again.
+    cluster.world.cut(cluster.nodes[active].machine, cluster.nodes[asker].machine);
+    cluster.run_for(ms(1_200));
+    let given_out = cluster.nodes[active].member.image().next_producer_id;
+    cluster.world.heal();
+    cluster.wait_for("the reply", ms(5_000), |it| it.made.borrow().len() == 2);
+    assert_eq!((given_out, cluster.nodes[active].member.image().next_producer_id), (2_000, 2_000));
+}
+
+#[test]
 fn another_nodes_disk_is_refused() {
     let mut cluster = Cluster::whole(1);
     let (from, to) = (cluster.nodes[0].machine, cluster.nodes[1].machine);
@@ -406,5 +526,10 @@ fn a_stranger_gets_nothing() {
 #[test]
 fn planted_bugs_are_found() {
     let scenario = a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it;
-    crate::assert_found(&engine::planted::Bug::OF_QUORUM, seeds(20), live, &[("power loss", scenario)]);
+    crate::assert_found(
+        &engine::planted::Bug::OF_QUORUM,
+        seeds(20),
+        live,
+        &[("power loss", scenario), ("sent again", a_request_that_is_sent_again_is_decided_once)],
+    );
 }

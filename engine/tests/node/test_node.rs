@@ -40,6 +40,7 @@ impl TestNode {
             snapshot_after_bytes: None,
             descriptors: None,
             max_disk: None,
+            cluster: None,
         }
     }
 

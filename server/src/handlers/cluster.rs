@@ -1,12 +1,12 @@
 //! What is asked of the cluster as a whole: elections, reassignments, features, brokers.
-//!
-//! One broker is the cluster.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::controller::elections::{self, ElectionType};
+use engine::controller::elections::{self, ElectionType, Reassignment};
 use engine::controller::features::FeatureUpdate;
 use engine::controller::{ControllerReply, ControllerRequest};
+use engine::io::Pace;
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartitionResponse,
@@ -16,7 +16,8 @@ use engine::protocol::messages::elect_leaders::{
     ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult,
 };
 use engine::protocol::messages::list_partition_reassignments::{
-    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse, OngoingPartitionReassignment,
+    OngoingTopicReassignment,
 };
 use engine::protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 use engine::protocol::messages::update_features::{
@@ -30,16 +31,52 @@ use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 
+/// One more than a topic's name may have.
+const MOST_NAME_BYTES: usize = 250;
+/// So many partitions are passed for a cost of one (see [`Pace`]).
+const PARTITIONS_PER_COST: usize = 16;
+
 /// The refusal of who may not do that to the cluster.
 pub(super) fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
 }
 
+/// Asks the controller for something that has no items.
+pub(super) async fn have_done(broker: &Broker, request: ControllerRequest) -> Result<Result<(), Refusal>, HangUp> {
+    match broker.core.controller(request).await {
+        Some(ControllerReply::Done(result)) => Ok(result),
+        _ => Err(HangUp::Stopping),
+    }
+}
+
+/// Has the controller change so many partitions, unless all are refused; gives Kafka's error and message for each.
+async fn change_partitions(
+    broker: &Broker,
+    count: usize,
+    request: Result<ControllerRequest, Refusal>,
+) -> Result<impl Iterator<Item = (i16, Option<Str<'static>>)> + use<>, HangUp> {
+    let results = match request {
+        Ok(_) if count == 0 => Vec::new(),
+        Ok(request) => match broker.core.controller(request).await {
+            Some(ControllerReply::Partitions(results)) => results,
+            _ => return Err(HangUp::Stopping),
+        },
+        Err(refused) => vec![Err(refused); count],
+    };
+    let told = |refused: Refusal| (refused.error.code(), refused.message.map(Str::Owned));
+    Ok(results.into_iter().map(move |result| result.map_or_else(told, |()| (ErrorCode::None.code(), None))))
+}
+
+/// No topic has a longer name, and one is repeated for each of its partitions.
+fn bounded(name: &str) -> String {
+    name[..name.floor_char_boundary(MOST_NAME_BYTES)].to_owned()
+}
+
 /// Elects leaders.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn elect_leaders(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn elect_leaders(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ElectLeadersRequest<'_> = call.decode()?;
     let image = broker.image();
     // Version 0 knows preferred elections alone.
@@ -48,52 +85,49 @@ pub fn elect_leaders(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let kind = may(broker, call, Operation::Alter)
         .and_then(|()| in_time(request.timeout_ms).map_err(Refusal::plain))
         .and_then(|()| kind.ok_or_else(|| Refusal::new(ErrorCode::InvalidRequest, "Unknown election type")));
-    let elect = |topic: &str, partition| {
-        let result = kind.clone().and_then(|kind| elections::elect(&image, kind, topic, partition));
-        let error = result.as_ref().err().map_or(ErrorCode::None, |refused| refused.error);
-        let error_message = result.err().and_then(|refused| refused.message).map(Str::Owned);
-        (error, PartitionResult { partition_id: partition, error_code: error.code(), error_message })
+    let topics: Vec<(Str<'_>, Vec<i32>)> = match (&request.topic_partitions, &kind) {
+        (Some(topics), _) => topics.iter().map(|topic| (topic.topic.clone(), topic.partitions.clone())).collect(),
+        (None, Ok(kind)) => in_need(&image, *kind, &Pace::new(broker.io())).await,
+        (None, Err(_)) => Vec::new(),
     };
-    let results = match &request.topic_partitions {
-        Some(topics) => {
-            let results = topics.iter().map(|topic| ReplicaElectionResult {
-                topic: topic.topic.clone(),
-                partition_result: topic.partitions.iter().map(|partition| elect(&topic.topic, *partition).1).collect(),
-            });
-            results.collect()
-        }
-        None if kind.is_ok() => elect_all(&image, elect),
-        None => Vec::new(),
-    };
+    let partitions: Vec<_> =
+        topics.iter().flat_map(|(name, indexes)| indexes.iter().map(|index| (bounded(name), *index))).collect();
     let error_code = kind.as_ref().err().map_or(ErrorCode::None, |refused| refused.error).code();
+    let (count, asked) = (partitions.len(), kind.map(|kind| ControllerRequest::ElectLeaders { kind, partitions }));
+    let mut results = change_partitions(broker, count, asked).await?;
+    let of_topic = |(topic, indexes): (_, Vec<i32>)| {
+        let result =
+            |(partition_id, (error_code, error_message))| PartitionResult { partition_id, error_code, error_message };
+        ReplicaElectionResult {
+            topic,
+            partition_result: indexes.into_iter().zip(results.by_ref()).map(result).collect(),
+        }
+    };
     let is_named = call.version == 0 || error_code == ErrorCode::RequestTimedOut.code();
-    let replica_election_results = if error_code == 0 || is_named { results } else { Vec::new() };
+    let replica_election_results = topics.into_iter().map(of_topic).filter(|_| error_code == 0 || is_named).collect();
     call.answer(&ElectLeadersResponse { error_code, replica_election_results, ..Default::default() })
 }
 
-/// Of all partitions, those for which an election was needed.
-fn elect_all<'i>(
-    image: &'i MetadataImage,
-    elect: impl Fn(&str, i32) -> (ErrorCode, PartitionResult<'static>),
-) -> Vec<ReplicaElectionResult<'i>> {
-    let mut results = Vec::new();
+/// Of all partitions, those for which an election is needed.
+async fn in_need<'i>(image: &'i MetadataImage, kind: ElectionType, pace: &Pace) -> Vec<(Str<'i>, Vec<i32>)> {
+    let mut topics = Vec::new();
     for topic in image.topics.values() {
-        let partitions = 0..i32::try_from(topic.partitions.len()).expect("partitions are counted in an i32");
-        let elected = partitions.map(|partition| elect(&topic.name, partition));
-        let needed = elected.filter(|(error, _)| *error != ErrorCode::ElectionNotNeeded);
-        let partition_result: Vec<_> = needed.map(|(_, result)| result).collect();
-        if !partition_result.is_empty() {
-            results.push(ReplicaElectionResult { topic: Str::Borrowed(&topic.name), partition_result });
-        }
+        pace.spend(topic.partitions.len()).await;
+        let is_needed = |index: &i32| {
+            !elections::elect(image, kind, &topic.name, *index)
+                .is_err_and(|refused| refused.error == ErrorCode::ElectionNotNeeded)
+        };
+        let indexes: Vec<i32> = (0..topic.partitions.len() as i32).filter(is_needed).collect();
+        topics.extend((!indexes.is_empty()).then_some((Str::Borrowed(&topic.name), indexes)));
     }
-    results
+    topics
 }
 
 /// Moves partitions to other brokers.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn alter_reassignments(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn alter_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AlterPartitionReassignmentsRequest<'_> = call.decode()?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let allowed = may(broker, call, Operation::Alter);
@@ -107,18 +141,20 @@ pub fn alter_reassignments(broker: &Broker, call: &Call) -> Result<Answer, HangU
         });
     }
     let in_time = in_time(request.timeout_ms);
-    let image = broker.image();
-    let brokers: Vec<i32> = image.brokers.keys().copied().collect();
+    let wishes = request.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|asked| Reassignment {
+            topic: bounded(&topic.name),
+            partition: asked.partition_index,
+            replicas: asked.replicas.clone(),
+        })
+    });
+    let wishes: Vec<Reassignment> = wishes.collect();
+    let (count, asked) =
+        (wishes.len(), ControllerRequest::Reassign { wishes, may_change_factor: allow_replication_factor_change });
+    let mut results = change_partitions(broker, count, in_time.map(|()| asked).map_err(Refusal::plain)).await?;
     let responses = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|asked| {
-            let (partition_index, replicas) = (asked.partition_index, asked.replicas.as_deref());
-            let may_change = allow_replication_factor_change;
-            let result = in_time.map_err(Refusal::plain).and_then(|()| {
-                elections::reassign(&image, &brokers, &topic.name, partition_index, replicas, may_change)
-            });
-            let error_code = result.as_ref().err().map_or(ErrorCode::None, |refused| refused.error).code();
-            let error_message = result.err().and_then(|refused| refused.message).map(Str::Owned);
-            ReassignablePartitionResponse { partition_index, error_code, error_message }
+        let partitions = topic.partitions.iter().zip(results.by_ref()).map(|(asked, (error_code, error_message))| {
+            ReassignablePartitionResponse { partition_index: asked.partition_index, error_code, error_message }
         });
         ReassignableTopicResponse { name: topic.name.clone(), partitions: partitions.collect() }
     });
@@ -131,15 +167,36 @@ pub fn alter_reassignments(broker: &Broker, call: &Call) -> Result<Answer, HangU
     })
 }
 
-/// None: partitions do not move while there is one broker.
+/// The reassignments that are under way, as this broker knows them.
 ///
 /// # Errors
 /// If the request cannot be read.
-pub fn list_reassignments(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let _: ListPartitionReassignmentsRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, Operation::Describe);
+pub async fn list_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+    let request: ListPartitionReassignmentsRequest<'_> = call.decode()?;
+    let (allowed, image, pace) = (may(broker, call, Operation::Describe), broker.image(), Pace::new(broker.io()));
+    let mut asked: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
+    for topic in request.topics.iter().flatten() {
+        pace.spend(1 + topic.partition_indexes.len()).await;
+        asked.entry(&topic.name).or_default().extend(&topic.partition_indexes);
+    }
+    let mut topics = Vec::new();
+    for topic in image.topics.values().filter(|_| allowed.is_ok()) {
+        pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        let is_asked =
+            |index| request.topics.is_none() || asked.get(&*topic.name).is_some_and(|all| all.contains(&index));
+        let moving =
+            (0..).zip(&topic.partitions).filter(|(index, state)| state.is_being_reassigned() && is_asked(*index));
+        let partitions = moving.map(|(partition_index, state)| OngoingPartitionReassignment {
+            partition_index,
+            replicas: state.replicas.clone(),
+            adding_replicas: state.adding.clone(),
+            removing_replicas: state.removing.clone(),
+        });
+        let topic = OngoingTopicReassignment { name: Str::Borrowed(&topic.name), partitions: partitions.collect() };
+        topics.extend(Some(topic).filter(|topic| !topic.partitions.is_empty()));
+    }
     let (error_code, error_message) = outcome(&allowed);
-    call.answer(&ListPartitionReassignmentsResponse { error_code, error_message, ..Default::default() })
+    call.answer(&ListPartitionReassignmentsResponse { error_code, error_message, topics, ..Default::default() })
 }
 
 /// Finalises levels of features.
@@ -195,20 +252,16 @@ async fn finalise(
     }
 }
 
-/// Forgets a broker that is gone for good. The only one there is cannot be.
+/// Forgets a broker that is gone for good.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn unregister_broker(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn unregister_broker(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: UnregisterBrokerRequest = call.decode()?;
-    let id = request.broker_id;
-    let result: Result<(), Refusal> = may(broker, call, Operation::Alter).and_then(|()| match id == broker.node_id() {
-        true => Err(Refusal::new(ErrorCode::InvalidRequest, "The only broker of the cluster cannot be unregistered.")),
-        false => {
-            let why = format!("Broker ID {id} is not currently registered");
-            Err(Refusal::new(ErrorCode::BrokerIdNotRegistered, why))
-        }
-    });
+    let result = match may(broker, call, Operation::Alter) {
+        Ok(()) => have_done(broker, ControllerRequest::UnregisterBroker(request.broker_id)).await?,
+        refused => refused,
+    };
     let (error_code, error_message) = outcome(&result);
     call.answer(&UnregisterBrokerResponse { error_code, error_message, ..Default::default() })
 }

@@ -9,7 +9,7 @@ use engine::coordinator::Kind;
 use engine::io::Pace;
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
-use engine::metadata::partitions::PartitionState;
+use engine::metadata::partitions::{NO_LEADER, PartitionState};
 use engine::node;
 use engine::protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
@@ -56,7 +56,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
             for topic in image.names.keys().filter_map(|name| image.topic(name)) {
                 pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
                 if allows(broker, call, Operation::Describe, Resource::Topic(&topic.name)) {
-                    topics.push(known_topic(topic));
+                    topics.push(known_topic(&image, topic));
                 }
             }
             topics
@@ -160,7 +160,7 @@ fn asked_topic<'a>(
         };
     }
     match route::find_topic(image, name.unwrap_or_default(), asked.topic_id) {
-        Ok(topic) => known_topic(topic),
+        Ok(topic) => known_topic(image, topic),
         Err(error) if !asked.topic_id.is_zero() => MetadataResponseTopic {
             error_code: error.code(),
             name: None,
@@ -219,15 +219,18 @@ async fn make_missing(
     refused.into_iter().filter(|(_, error)| *error != ErrorCode::TopicAlreadyExists).chain(denied).collect()
 }
 
-fn known_topic(topic: &Topic) -> MetadataResponseTopic<'_> {
-    let partitions = topic.partitions.iter().zip(0..).map(|(state, partition_index)| MetadataResponsePartition {
-        error_code: leader_error(state).code(),
-        partition_index,
-        leader_id: state.leader,
-        leader_epoch: state.leader_epoch,
-        replica_nodes: state.replicas.clone(),
-        isr_nodes: state.isr.clone(),
-        offline_replicas: Vec::new(),
+fn known_topic<'t>(image: &MetadataImage, topic: &'t Topic) -> MetadataResponseTopic<'t> {
+    let partitions = topic.partitions.iter().zip(0..).map(|(state, partition_index)| {
+        let Shown { error, leader, isr, offline, .. } = Shown::of(image, state);
+        MetadataResponsePartition {
+            error_code: error.code(),
+            partition_index,
+            leader_id: leader,
+            leader_epoch: state.leader_epoch,
+            replica_nodes: state.replicas.clone(),
+            isr_nodes: isr,
+            offline_replicas: offline,
+        }
     });
     MetadataResponseTopic {
         name: Some(Str::Borrowed(&topic.name)),
@@ -238,8 +241,27 @@ fn known_topic(topic: &Topic) -> MetadataResponseTopic<'_> {
     }
 }
 
-fn leader_error(state: &PartitionState) -> ErrorCode {
-    if state.leader < 0 { ErrorCode::LeaderNotAvailable } else { ErrorCode::None }
+/// A partition as Kafka would show it. There no fenced broker leads, and where all of an ISR are fenced they are the ELR.
+struct Shown {
+    error: ErrorCode,
+    leader: i32,
+    isr: Vec<i32>,
+    elr: Vec<i32>,
+    offline: Vec<i32>,
+}
+
+impl Shown {
+    fn of(image: &MetadataImage, state: &PartitionState) -> Shown {
+        let offline: Vec<i32> = state.replicas.iter().copied().filter(|replica| image.is_fenced(*replica)).collect();
+        let (isr, elr) = match state.isr.iter().all(|member| offline.contains(member)) {
+            true => (Vec::new(), state.seats().collect()),
+            false => (state.isr.clone(), state.elr.clone()),
+        };
+        match image.is_fenced(state.leader) {
+            true => Shown { error: ErrorCode::LeaderNotAvailable, leader: NO_LEADER, isr, elr, offline },
+            false => Shown { error: ErrorCode::None, leader: state.leader, isr, elr, offline },
+        }
+    }
 }
 
 /// Brokers alone.
@@ -259,12 +281,16 @@ pub fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, HangUp> 
         let error_message = Some(Str::Borrowed(message));
         return call.answer(&DescribeClusterResponse { error_code: error.code(), error_message, ..Default::default() });
     }
-    let brokers = Broker::reachable(&image).map(|(broker, endpoint)| DescribeClusterBroker {
-        broker_id: broker.id,
-        host: Str::Borrowed(&endpoint.host),
-        port: endpoint.port.into(),
-        rack: broker.rack.as_deref().map(Str::Borrowed),
-        ..Default::default()
+    let shown = image.brokers.values().filter(|known| request.include_fenced_brokers || !image.is_fenced(known.id));
+    let brokers = shown.filter_map(|known| {
+        let endpoint = Broker::last_endpoint(&image, known.id)?;
+        Some(DescribeClusterBroker {
+            broker_id: known.id,
+            host: Str::Borrowed(&endpoint.host),
+            port: endpoint.port.into(),
+            rack: known.rack.as_deref().map(Str::Borrowed),
+            is_fenced: image.is_fenced(known.id),
+        })
     });
     let asked = request.include_cluster_authorized_operations;
     call.answer(&DescribeClusterResponse {
@@ -334,7 +360,8 @@ impl<'a> Page<'a> {
             return;
         }
         let rest = topic.partitions.iter().zip(0..).skip(from);
-        let partitions: Vec<_> = rest.take(self.left).map(|(state, index)| described_partition(state, index)).collect();
+        let partitions: Vec<_> =
+            rest.take(self.left).map(|(state, index)| described_partition(image, state, index)).collect();
         self.left -= partitions.len();
         let end = from + partitions.len();
         if end < topic.partitions.len() {
@@ -366,16 +393,21 @@ impl<'a> Page<'a> {
     }
 }
 
-fn described_partition(state: &PartitionState, partition_index: i32) -> DescribeTopicPartitionsResponsePartition {
+fn described_partition(
+    image: &MetadataImage,
+    state: &PartitionState,
+    partition_index: i32,
+) -> DescribeTopicPartitionsResponsePartition {
+    let Shown { error, leader, isr, elr, offline } = Shown::of(image, state);
     DescribeTopicPartitionsResponsePartition {
-        error_code: leader_error(state).code(),
+        error_code: error.code(),
         partition_index,
-        leader_id: state.leader,
+        leader_id: leader,
         leader_epoch: state.leader_epoch,
         replica_nodes: state.replicas.clone(),
-        isr_nodes: state.isr.clone(),
-        eligible_leader_replicas: Some(Vec::new()),
-        last_known_elr: Some(Vec::new()),
-        offline_replicas: Vec::new(),
+        isr_nodes: isr,
+        eligible_leader_replicas: Some(elr),
+        last_known_elr: Some([state.last_known_leader].into_iter().filter(|id| *id != NO_LEADER).collect()),
+        offline_replicas: offline,
     }
 }

@@ -100,7 +100,11 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     let Some(ControllerReply::AllocateProducerIds(allocated)) = broker.core.controller(request).await else {
         return Err(ErrorCode::CoordinatorNotAvailable);
     };
-    let block = allocated.map_err(|refusal| refusal.error)?;
+    let block = allocated.map_err(|refusal| match refusal.error {
+        // No controller has answered: clients ask again after this one.
+        ErrorCode::RequestTimedOut => ErrorCode::CoordinatorLoadInProgress,
+        error => error,
+    })?;
     let mut ids = block.first..block.first + i64::from(block.count);
     let id = ids.next().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
     *broker.producer_ids.borrow_mut() = ids;

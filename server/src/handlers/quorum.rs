@@ -1,8 +1,11 @@
-//! The quorum that keeps the metadata: who votes in it, and the refusal to change that.
-//!
-//! One broker is the whole quorum.
+//! The quorum that keeps the metadata: who votes in it, and changes of that. A broker that is alone is the whole quorum.
 
-use engine::metadata::brokers::Endpoint;
+use std::rc::Rc;
+
+use engine::controller::voters::{NodeState, QuorumState};
+use engine::controller::{ControllerReply, ControllerRequest};
+use engine::metadata::MetadataImage;
+use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter};
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
@@ -11,106 +14,124 @@ use engine::protocol::messages::describe_quorum::{
 use engine::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
 use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 
-use super::cluster::may;
+use super::cluster::{have_done, may};
 use super::outcome;
 use crate::authorizer::Operation;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::config::host_and_port;
 
 /// The name under which the metadata log is asked for.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
+/// The longest name of a host (RFC 1035).
+const MOST_HOST_BYTES: usize = 255;
+
 /// Who votes in the quorum, and how far they are.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeQuorumRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, Operation::Describe);
-    if allowed.is_err() {
-        let (error_code, error_message) = outcome(&allowed);
+    let state = match may(broker, call, Operation::Describe) {
+        Ok(()) => match broker.core.controller(ControllerRequest::DescribeQuorum).await {
+            Some(ControllerReply::DescribeQuorum(state)) => state.map(|state| state.unwrap_or_else(|| alone(broker))),
+            _ => return Err(HangUp::Stopping),
+        },
+        Err(refused) => Err(refused),
+    };
+    let Ok(state) = state else {
+        let refused = state.map(drop);
+        let (error_code, error_message) = outcome(&refused);
         return call.answer(&DescribeQuorumResponse { error_code, error_message, ..Default::default() });
-    }
+    };
     let topics = request.topics.iter().map(|topic| ResponseTopicData {
         topic_name: topic.topic_name.clone(),
         partitions: topic
             .partitions
             .iter()
-            .map(|asked| quorum_of(broker, &topic.topic_name, asked.partition_index))
+            .map(|asked| quorum_of(&state, &topic.topic_name, asked.partition_index))
             .collect(),
     });
-    let image = broker.image();
-    let listener = |endpoint: &Endpoint| Listener {
-        name: Str::Owned(endpoint.listener.clone()),
-        host: Str::Owned(endpoint.host.clone()),
-        port: endpoint.port,
-    };
-    // The one voter is this broker.
-    let voters = image.brokers.values().filter(|known| known.id == broker.node_id());
-    let nodes =
-        voters.map(|voter| Node { node_id: voter.id, listeners: voter.endpoints.iter().map(listener).collect() });
+    let (image, voters) = (broker.image(), state.nodes.iter().filter(|node| node.is_voter));
     call.answer(&DescribeQuorumResponse {
         error_message: None,
         topics: topics.collect(),
-        nodes: nodes.collect(),
+        nodes: voters.map(|voter| Node { node_id: voter.id, listeners: listeners_of(&image, voter.id) }).collect(),
         ..Default::default()
     })
 }
 
-fn quorum_of(broker: &Broker, topic: &str, partition_index: i32) -> ResponsePartitionData<'static> {
+fn alone(broker: &Broker) -> QuorumState {
+    let (id, applied, now_ms) = (broker.node_id(), broker.image().offset, broker.io().wall_clock_ms());
+    let voter =
+        NodeState { id, directory_id: Uuid::ZERO, is_voter: true, applied, heard_ms: now_ms, caught_up_ms: now_ms };
+    QuorumState { leader: id, term: 1, committed: applied, nodes: vec![voter] }
+}
+
+fn listeners_of(image: &MetadataImage, id: i32) -> Vec<Listener<'static>> {
+    let of_voter = image.voters.get(&id).and_then(|voter| host_and_port(&voter.address));
+    let of_voter = of_voter.map(|(host, port)| Endpoint { listener: CLUSTER_LISTENER.to_owned(), host, port });
+    let listener =
+        |Endpoint { listener, host, port }| Listener { name: Str::Owned(listener), host: Str::Owned(host), port };
+    of_voter.or_else(|| Broker::last_endpoint(image, id).cloned()).into_iter().map(listener).collect()
+}
+
+fn quorum_of(state: &QuorumState, topic: &str, partition_index: i32) -> ResponsePartitionData<'static> {
     if topic != METADATA_TOPIC || partition_index != 0 {
         let error_code = ErrorCode::UnknownTopicOrPartition.code();
         return ResponsePartitionData { partition_index, error_code, error_message: None, ..Default::default() };
     }
-    let end = broker.image().offset + 1;
-    let now = broker.io().wall_clock_ms();
-    let voter = ReplicaState {
-        replica_id: broker.node_id(),
-        replica_directory_id: Uuid::ZERO,
-        log_end_offset: end,
-        last_fetch_timestamp: now,
-        last_caught_up_timestamp: now,
+    let replica = |node: &NodeState| ReplicaState {
+        replica_id: node.id,
+        replica_directory_id: node.directory_id,
+        log_end_offset: if node.heard_ms < 0 { -1 } else { node.applied + 1 },
+        last_fetch_timestamp: node.heard_ms,
+        last_caught_up_timestamp: node.caught_up_ms,
     };
+    let those = |is_voter| state.nodes.iter().filter(|node| node.is_voter == is_voter).map(replica).collect();
     ResponsePartitionData {
         partition_index,
         error_message: None,
-        leader_id: broker.node_id(),
-        leader_epoch: 1,
-        high_watermark: end,
-        current_voters: vec![voter],
+        leader_id: state.leader,
+        leader_epoch: i32::try_from(state.term).unwrap_or(i32::MAX),
+        high_watermark: state.committed + 1,
+        current_voters: those(true),
+        observers: those(false),
         ..Default::default()
     }
 }
 
-/// Refuses another voter.
+/// Gives a node a vote that follows the metadata already.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn add_voter(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn add_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AddRaftVoterRequest<'_> = call.decode()?;
-    let result: Result<(), Refusal> =
-        may_change(broker, call, request.cluster_id.as_deref()).and_then(|()| match request.voter_id {
-            id if id == broker.node_id() => {
-                let why = format!("The voter id {id} is already part of the set of voters.");
-                Err(Refusal::new(ErrorCode::DuplicateVoter, why))
-            }
-            _ => Err(Refusal::new(ErrorCode::InvalidRequest, "This quorum has one voter and cannot be extended.")),
-        });
+    let listener = request.listeners.first().filter(|listener| listener.host.len() <= MOST_HOST_BYTES);
+    let address =
+        listener.map(|it| Endpoint { listener: String::new(), host: it.host.to_string(), port: it.port }.address());
+    let voter = Voter { directory_id: request.voter_directory_id, address: address.unwrap_or_default() };
+    let result = match may_change(broker, call, request.cluster_id.as_deref()) {
+        Ok(()) => have_done(broker, ControllerRequest::AddVoter(request.voter_id, voter)).await?,
+        refused => refused,
+    };
     let (error_code, error_message) = outcome(&result);
     call.answer(&AddRaftVoterResponse { error_code, error_message, ..Default::default() })
 }
 
-/// Refuses to take a voter away.
+/// Takes a vote away.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn remove_voter(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn remove_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: RemoveRaftVoterRequest<'_> = call.decode()?;
-    let result: Result<(), Refusal> = may_change(broker, call, request.cluster_id.as_deref()).and_then(|()| {
-        // The last voter is not removed either, and Kafka says so with the same error.
-        let why = format!("Cannot remove voter {} from the set of voters [{}].", request.voter_id, broker.node_id());
-        Err(Refusal::new(ErrorCode::VoterNotFound, why))
-    });
+    let result = match may_change(broker, call, request.cluster_id.as_deref()) {
+        Ok(()) => {
+            have_done(broker, ControllerRequest::RemoveVoter(request.voter_id, request.voter_directory_id)).await?
+        }
+        refused => refused,
+    };
     let (error_code, error_message) = outcome(&result);
     call.answer(&RemoveRaftVoterResponse { error_code, error_message, ..Default::default() })
 }

@@ -134,7 +134,10 @@ async fn ask_coordinator(
             bumps_epoch: operation == Operation::Add,
             verify_only: operation != Operation::Add,
         };
-        let reply = ask(broker, transactional_id, request).await?;
+        let request = coordinator::Request::Transaction(request);
+        let reply = of_transaction(
+            node::coordinators::ask_anywhere(&broker.core, Kind::Transaction, transactional_id, request).await,
+        );
         let busy = reply == Err(ErrorCode::ConcurrentTransactions) && operation == Operation::Add;
         if !busy || broker.io().now() >= deadline {
             break reply;
@@ -165,11 +168,15 @@ pub async fn ask(
     request: TransactionRequest,
 ) -> Result<Result<TransactionReply, ErrorCode>, HangUp> {
     let request = coordinator::Request::Transaction(request);
-    Ok(match node::coordinators::ask(&broker.core, Kind::Transaction, transactional_id, request).await? {
+    Ok(of_transaction(node::coordinators::ask(&broker.core, Kind::Transaction, transactional_id, request).await?))
+}
+
+fn of_transaction(reply: coordinator::Reply) -> Result<TransactionReply, ErrorCode> {
+    match reply {
         coordinator::Reply::Transaction(reply) => Ok(reply),
         coordinator::Reply::Refused(error) => Err(error),
         other => unreachable!("not of the transaction coordinator: {other:?}"),
-    })
+    }
 }
 
 /// What a client of that version understands (`AddPartitionsToTxnManager`, `ReplicaManager`).

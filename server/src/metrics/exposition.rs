@@ -37,6 +37,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessFig
     text.requests();
     text.produce();
     text.journal();
+    text.replication();
     text.connections();
     text.node(node);
     text.process(process);
@@ -147,6 +148,31 @@ impl Text<'_> {
         let help = "Time of a checkpoint, the flushes of segments before it included.";
         self.family("corelog_checkpoint_seconds", "histogram", help);
         self.histogram("corelog_checkpoint_seconds", "", |core| &core.housekeeping.checkpoints);
+    }
+
+    fn replication(&mut self) {
+        let help = "Partitions that this broker leads with a replica that is not in sync.";
+        self.gauge("corelog_under_replicated_partitions", help, |core| &core.replication.under_replicated);
+        let help = "Partitions that it leads with too few replicas in sync to commit anything.";
+        self.gauge("corelog_under_min_isr_partitions", help, |core| &core.replication.under_min_isr);
+        let help = "Partitions of the cluster that nobody leads.";
+        self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
+        let help = "Brokers of the cluster that are registered and do not count as alive.";
+        self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
+        let help = "1 while this node is the active controller of a cluster.";
+        self.gauge("corelog_active_controller", help, |core| &core.replication.is_controller);
+        let help = "The last entry of a cluster's metadata that clients see here.";
+        self.gauge("corelog_metadata_offset", help, |core| &core.replication.metadata_offset);
+        let help = "Times that a partition has got this broker for its leader.";
+        self.counter("corelog_leader_changes_total", help, |core| &core.replication.leader_changes);
+        let help = "Followers that have left the ISR of a partition that it leads.";
+        self.counter("corelog_isr_shrinks_total", help, |core| &core.replication.isr_shrinks);
+        let help = "Followers that have joined one.";
+        self.counter("corelog_isr_expands_total", help, |core| &core.replication.isr_expands);
+        let help = "Bytes of batches sent to followers.";
+        self.counter("corelog_replication_sent_bytes_total", help, |core| &core.replication.sent_bytes);
+        let help = "Bytes of batches received from leaders.";
+        self.counter("corelog_replication_received_bytes_total", help, |core| &core.replication.received_bytes);
     }
 
     fn connections(&mut self) {

@@ -170,6 +170,7 @@ impl Broker {
             snapshot_after_bytes: layout.snapshot_after_bytes,
             descriptors: layout.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,
+            cluster: None,
         };
         let mut mailboxes: Vec<_> = node_mailboxes(&node).into_iter().map(Some).collect();
         let config = Arc::new(BrokerConfig {

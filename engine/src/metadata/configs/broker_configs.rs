@@ -56,8 +56,10 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("auto.create.topics.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("auto.leader.rebalance.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("background.threads", T::Int, Some("10"), V::AtLeast(1), Dynamic),
+    def("broker.heartbeat.interval.ms", T::Int, Some("300"), V::AtLeast(10), Fixed),
     def("broker.id", T::Int, Some("-1"), V::Any, Fixed),
     def("broker.rack", T::String, None, V::Any, Fixed),
+    def("broker.session.timeout.ms", T::Int, Some("2000"), V::AtLeast(100), Fixed),
     def("compression.gzip.level", T::Int, Some("-1"), V::GzipLevel, Dynamic),
     def("compression.lz4.level", T::Int, Some("9"), V::Between(1, 17), Dynamic),
     def(
@@ -129,6 +131,7 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("group.streams.min.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     def("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
     def("group.streams.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
+    def("leader.imbalance.check.interval.seconds", T::Long, Some("300"), V::AtLeast(1), Fixed),
     def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def(
         "listener.security.protocol.map",

@@ -14,7 +14,14 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("allow.everyone.if.no.acl.found", "Whether everyone may do what no ACL speaks of."),
     ("authorizer.class.name", "Who decides what clients may do: empty for nobody, or the standard authorizer of ACLs."),
     ("auto.create.topics.enable", "Whether a topic is made when a client asks for its metadata and allows it."),
+    ("auto.leader.rebalance.enable", "Whether leadership returns to preferred replicas by itself."),
+    ("broker.heartbeat.interval.ms", "How often a broker of a cluster tells the controllers that it lives."),
     ("broker.id", "This broker's id, under its older name."),
+    ("broker.rack", "The rack that this broker stands in."),
+    (
+        "broker.session.timeout.ms",
+        "A broker that was not heard for so long is fenced. One whose process has ended is at once.",
+    ),
     (
         "cleanup.policy",
         "What becomes of old records: with delete they go by retention.ms and retention.bytes; with compact the latest of each key stays, and every record needs one.",
@@ -32,6 +39,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "consumer.session.timeout.ms",
         "How long a member of this consumer group may be silent until it is taken for gone.",
     ),
+    ("controlled.shutdown.enable", "Whether leadership moves away before a broker stops."),
     ("controller.quota.window.num", "Over how many windows the rate of topic changes is measured."),
     (
         "controller.quota.window.size.seconds",
@@ -119,6 +127,9 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("group.streams.min.heartbeat.interval.ms", "The least heartbeat interval that a streams group may be given."),
     ("group.streams.min.session.timeout.ms", "The least session time-out that a streams group may be given."),
     ("group.streams.session.timeout.ms", "The session time-out that streams groups show where they are not given one."),
+    ("leader.imbalance.check.interval.seconds", "How often partitions go back to their preferred leaders."),
+    ("leader.replication.throttled.rate", "How fast this broker sends throttled replicas, in bytes a second."),
+    ("leader.replication.throttled.replicas", "The replicas whose fetching is throttled at their leaders."),
     ("listeners", "Where this broker listens."),
     ("log.cleaner.backoff.ms", "How long compaction rests when there is nothing to compact."),
     (
@@ -173,6 +184,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("message.timestamp.type", "Whether records keep their producer's time or get that of their append."),
     ("min.cleanable.dirty.ratio", "The uncompacted share of a log that makes it worth compacting."),
     ("min.compaction.lag.ms", "How old a record must be to be compacted."),
+    (
+        "min.insync.replicas",
+        "With fewer replicas in sync nothing is committed, and acks=all is refused. A partition with fewer replicas needs all of them.",
+    ),
     ("node.id", "This broker's id."),
     ("num.partitions", "How many partitions a topic gets that does not say."),
     ("offset.metadata.max.bytes", "How long the text may be that is committed with an offset, in UTF-16 units."),
@@ -182,12 +197,17 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ),
     ("offsets.retention.minutes", "How long committed offsets are kept after their group has become empty."),
     ("offsets.topic.num.partitions", "How many partitions the topic of committed offsets is made with."),
+    (
+        "offsets.topic.replication.factor",
+        "How many replicas the topic of committed offsets has. With fewer brokers it has one on each, and gets more as they join.",
+    ),
     ("offsets.topic.segment.bytes", "The segment size that the topic of committed offsets is made with."),
     ("producer.id.expiration.ms", "How long a partition remembers a producer that appends nothing."),
     ("quota.window.num", "Over how many windows the use of clients under a quota is measured."),
     ("quota.window.size.seconds", "How long each window is over which the use of clients is measured."),
     ("remote.storage.enable", "Whether segments go to tiered storage, which there is none of: only false is taken."),
     ("replica.alter.log.dirs.io.max.bytes.per.second", "How fast partitions move between data directories."),
+    ("replica.lag.time.max.ms", "How long a follower may lag until it is out of sync."),
     (
         "retention.bytes",
         "How much of a partition is kept; -1 is all. Whole segments go when so much is left without them.",
@@ -222,6 +242,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "How often records of share groups' state that are out of date are given up.",
     ),
     (
+        "share.coordinator.state.topic.replication.factor",
+        "How many replicas the topic of share groups' state has. With fewer brokers it has one on each, and gets more as they join.",
+    ),
+    (
         "share.coordinator.state.topic.segment.bytes",
         "The segment size that the topic of share groups' state is made with.",
     ),
@@ -243,16 +267,21 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "Whether a batch of a transaction is appended only when its partition is known to be part of it.",
     ),
     ("transaction.state.log.num.partitions", "How many partitions the topic of transactions is made with."),
+    (
+        "transaction.state.log.replication.factor",
+        "How many replicas the topic of transactions has. With fewer brokers it has one on each, and gets more as they join.",
+    ),
     ("transaction.state.log.segment.bytes", "The segment size that the topic of transactions is made with."),
     ("transactional.id.expiration.ms", "How long a transactional id is kept that nobody uses."),
+    (
+        "unclean.leader.election.enable",
+        "Whether a replica that may lack acknowledged records is elected when no other has come back within a lease.",
+    ),
 ];
 
 /// Configs that are kept and shown alone.
 pub(crate) const ECHOED: &[(&str, &str)] = &[
-    ("auto.leader.rebalance.enable", "Whether leadership returns to preferred replicas by itself."),
     ("background.threads", "Threads for work in the background."),
-    ("broker.rack", "The rack that this broker stands in."),
-    ("controlled.shutdown.enable", "Whether leadership moves away before a broker stops."),
     (
         "delete.records.purgatory.purge.interval.requests",
         "How often finished deletions are swept from among those that wait.",
@@ -274,8 +303,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("group.streams.num.standby.replicas", "The standby replicas of a streams group's tasks."),
     ("index.interval.bytes", "How many bytes of a log lie between two entries of its index."),
     ("interval.ms", "How often clients send the metrics of this subscription."),
-    ("leader.replication.throttled.rate", "How fast this broker sends throttled replicas, in bytes a second."),
-    ("leader.replication.throttled.replicas", "The replicas whose fetching is throttled at their leaders."),
     ("listener.security.protocol.map", "Which security protocol each listener speaks."),
     ("local.retention.bytes", "How much of a tiered partition stays on this disk."),
     ("local.retention.ms", "How long records of a tiered partition stay on this disk."),
@@ -298,10 +325,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("max.connections.per.ip.overrides", "Other numbers of connections for single addresses."),
     ("metric.reporters", "Classes that are told of figures. This broker shows its own over HTTP."),
     ("metrics", "The metrics of this subscription, by the beginnings of their names."),
-    (
-        "min.insync.replicas",
-        "How many replicas must be in sync for a batch with acks=all. A partition of one replica always has them.",
-    ),
     ("num.io.threads", "Threads that serve requests."),
     ("num.network.threads", "Threads that read and write connections."),
     ("num.recovery.threads.per.data.dir", "Threads that read logs at a start."),
@@ -309,10 +332,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("offsets.commit.timeout.ms", "How long a commit may wait for its replicas."),
     ("offsets.load.buffer.size", "How much of the topic of committed offsets is read at a time."),
     ("offsets.topic.compression.codec", "The codec of the topic of committed offsets."),
-    (
-        "offsets.topic.replication.factor",
-        "How many replicas the topic of committed offsets is made with. It is made with as many as there are brokers.",
-    ),
     ("preallocate", "Whether a segment's file gets its whole size at once."),
     ("principal.builder.class", "The class that says who a client is."),
     ("process.roles", "What this process is: broker, controller or both."),
@@ -333,7 +352,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("replica.fetch.min.bytes", "How much a follower waits for."),
     ("replica.fetch.response.max.bytes", "The most bytes that an answer to a follower holds."),
     ("replica.fetch.wait.max.ms", "How long a follower's fetch may wait."),
-    ("replica.lag.time.max.ms", "How long a follower may lag until it is out of sync."),
     ("request.timeout.ms", "How long this broker waits for answers of others."),
     ("sasl.enabled.mechanisms", "The SASL mechanisms that clients may choose."),
     ("sasl.kerberos.kinit.cmd", "The command that gets a Kerberos ticket."),
@@ -351,10 +369,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("share.coordinator.load.buffer.size", "How much of the topic of share groups' state is read at a time."),
     ("share.coordinator.state.topic.compression.codec", "The codec of the topic of share groups' state."),
     ("share.coordinator.state.topic.min.isr", "How many replicas of share groups' state must be in sync."),
-    (
-        "share.coordinator.state.topic.replication.factor",
-        "How many replicas the topic of share groups' state is made with. It is made with as many as there are brokers.",
-    ),
     ("share.coordinator.threads", "Threads of the share coordinator."),
     ("share.coordinator.write.timeout.ms", "How long a share coordinator's write may wait for its replicas."),
     (
@@ -386,15 +400,7 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ),
     ("transaction.state.log.load.buffer.size", "How much of the topic of transactions is read at a time."),
     ("transaction.state.log.min.isr", "How many replicas of the topic of transactions must be in sync."),
-    (
-        "transaction.state.log.replication.factor",
-        "How many replicas the topic of transactions is made with. It is made with as many as there are brokers.",
-    ),
     ("transaction.two.phase.commit.enable", "Whether transactions may be prepared by a coordinator outside."),
-    (
-        "unclean.leader.election.enable",
-        "Whether a replica out of sync may become leader. With one replica there is none.",
-    ),
 ];
 
 /// What the config of that name is for; `None` if there is no such config.

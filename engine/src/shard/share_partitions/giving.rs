@@ -109,7 +109,7 @@ impl Shard {
         group: &str,
         rules: &Rules,
     ) -> Result<Option<(u64, i64)>, ErrorCode> {
-        if !self.partitions.borrow().contains_key(&id) {
+        if self.partitions.borrow().get(&id).is_none_or(|it| !it.serves() || it.check_shown() != ErrorCode::None) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         let now = self.io.now();

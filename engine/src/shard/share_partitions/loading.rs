@@ -11,7 +11,7 @@ use crate::metadata::configs::duration_ms;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::protocol::ErrorCode;
 use crate::shard::Shard;
-use crate::shard::message::{ListOffset, PartitionId, Reply, Request, owner};
+use crate::shard::message::{ListOffset, PartitionId, Reply, Request};
 use crate::sharing::partition::SharePartition;
 
 impl Shard {
@@ -104,7 +104,7 @@ impl Shard {
         let partition = partition_of(&key.coordinator_key(), topic.partitions.len());
         let at = PartitionId { topic_id: topic.id, partition };
         let request = coordinator::Request::Share(ShareRequest { key: key.clone(), action });
-        match self.ask(owner(at, self.shards), Request::Coordinate(at, request)).await {
+        match self.ask_leader(at, Request::Coordinate(at, request)).await {
             Some(Reply::Coordinate(coordinator::Reply::Share(reply))) => Ok(reply),
             Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
             _ => Err(ErrorCode::CoordinatorNotAvailable),

@@ -1,6 +1,6 @@
 //! A broker that does what its replicas say, and nothing else.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -227,13 +227,13 @@ impl Broker {
         partition: usize,
         leader: i32,
         append: &Append,
-        mut batches: Bytes,
+        chunks: Vec<Bytes>,
         is_full: bool,
         judge: &mut Judge,
     ) -> Option<Answer> {
         let replicas = &mut self.running.as_mut().expect("it runs").replicas;
         let Some((_, replica)) = replicas.get_mut(&partition) else { return Some(append.refused(Hindrance::NotReady)) };
-        let log = &mut self.disk.logs[partition];
+        let (log, mut batches) = (&mut self.disk.logs[partition], Bytes::from(chunks.concat()));
         loop {
             match replica.on_append(leader, append, log.view()) {
                 Step::Cut(_) | Step::Take(_) if is_full => return Some(append.refused(Hindrance::Storage)),
@@ -248,6 +248,7 @@ impl Broker {
                         judge.on_append(partition, append.epoch, offset, log.append(append.epoch, batches.get_u64()));
                     }
                 }
+                step @ (Step::Empty(_) | Step::Inherit(_)) => unreachable!("nothing is given up here: {step:?}"),
                 Step::Answer(answer) => return Some(answer),
                 Step::Done => {
                     judge.on_event(partition, self.id, replica, log);
@@ -296,7 +297,7 @@ impl Broker {
                 let Some(offsets) = replica.to_send(now, *to, log.view()) else { continue };
                 let offsets = offsets.start..offsets.end.min(offsets.start + APPEND_RECORDS);
                 let records = &log.records[offsets.start as usize..offsets.end as usize];
-                let batches = records.iter().flat_map(|(value, _)| value.to_be_bytes()).collect();
+                let batches = vec![records.iter().flat_map(|(value, _)| value.to_be_bytes()).collect()];
                 appends.entry(*to).or_default().push((*id, (replica.send(*to, offsets, log.view()), batches)));
             }
         }
@@ -319,7 +320,7 @@ impl Broker {
         let registration = Registration {
             broker: brokers::Broker { id: self.id, incarnation, shards: 1, ..Default::default() },
             directories: [(self.disk.directory_id, self.disk.incarnations.clone())].into(),
-            unproved: BTreeSet::new(),
+            doubts: Default::default(),
             is_disk_replaced: self.is_disk_replaced,
         };
         net.send(self.id, CONTROLLER, Content::Register(Box::new(registration), running.nonce));

@@ -74,7 +74,7 @@ struct Life {
 
 impl Cluster {
     pub(super) fn elect(&mut self, kind: ElectionType, partition: usize) {
-        self.ask(ControllerRequest::ElectLeader { kind, topic: TOPIC.to_owned(), partition: partition as i32 });
+        self.ask(ControllerRequest::ElectLeaders { kind, partitions: vec![(TOPIC.to_owned(), partition as i32)] });
     }
 
     pub(super) fn set_min(&mut self, min: u64) {

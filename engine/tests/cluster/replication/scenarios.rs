@@ -239,8 +239,12 @@ fn a_seat_is_kept_only_with_all_directories_as_the_registered_process_left_them(
     let (one, other, blank, old, new) = (Uuid([1; 16]), Uuid([2; 16]), Uuid([3; 16]), Uuid([4; 16]), Uuid([5; 16]));
     let succeeds = |registered: &[Uuid], directories: &[(Uuid, &[Uuid])]| {
         let directories = directories.iter().map(|(id, incarnations)| (*id, incarnations.to_vec())).collect();
-        let registration =
-            Registration { broker: Broker::default(), directories, unproved: [].into(), is_disk_replaced: false };
+        let registration = Registration {
+            broker: Broker::default(),
+            directories,
+            doubts: Default::default(),
+            is_disk_replaced: false,
+        };
         registration.succeeds(&Broker { incarnation: old, directories: registered.to_vec(), ..Broker::default() })
     };
     assert!(succeeds(&[one, other], &[(one, &[old, new]), (other, &[old, new]), (blank, &[new])]));

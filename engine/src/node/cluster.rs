@@ -1,0 +1,223 @@
+//! The metadata core of a node of a cluster: its member of the quorum, and what goes between that and the shards.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::core::{Core, Message, Presence};
+use super::data_dir::claim;
+use super::{NodeConfig, StartError, identity};
+use crate::controller::brokers::Doubts;
+use crate::controller::sessions::Timing;
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::io::{Class, Io, Pace};
+use crate::link::frame::Sender;
+use crate::log::recovery::{Piece, Recovered, RecoveredLog};
+use crate::metadata::MetadataImage;
+use crate::metadata::brokers::{Broker, Endpoint};
+use crate::metadata::partitions::NO_LEADER;
+use crate::quorum::METADATA_DIRECTORY;
+use crate::quorum::member::{Member, MemberConfig, News};
+use crate::shard::Shard;
+
+/// A broker that is to stop waits so long for others to take its partitions.
+const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Between two counts of the partitions, of which so many cost one (see [`Pace`]).
+const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
+const PARTITIONS_PER_COST: usize = 16;
+
+/// How a node is part of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterConfig {
+    /// The controllers that found the cluster, as `HOST:PORT`; afterwards hints where to find it.
+    pub controllers: BTreeMap<i32, String>,
+    /// Where it listens for other nodes.
+    pub listen: SocketAddr,
+    /// Where clients reach it, and other nodes.
+    pub endpoints: Vec<Endpoint>,
+}
+
+impl NodeConfig {
+    fn of_member(&self, cluster: &ClusterConfig, data_dir: &Path) -> MemberConfig {
+        MemberConfig {
+            directory: data_dir.join(METADATA_DIRECTORY),
+            controllers: cluster.controllers.clone(),
+            listen: cluster.listen,
+            settings: self.settings.clone(),
+            timing: Timing::of(&self.settings),
+            bounds: self.bounds(),
+            snapshot_after_bytes: self.snapshot_after_bytes,
+        }
+    }
+}
+
+/// Runs a node that is a controller and no broker, on one core, until it cannot go on; gives why. `member` is its own from now on.
+///
+/// # Panics
+/// If the config names no cluster.
+pub async fn run_controller(io: Io, config: &NodeConfig, member: Rc<Member>) -> StartError {
+    let run = async {
+        let data_dir = &config.data_dirs[0];
+        let lock_file = claim(&io, data_dir).await?;
+        identity::claim_for(&io, &lock_file, data_dir, config.node_id).await?;
+        let config = config.of_member(config.cluster.as_ref().expect("a controller has a cluster"), data_dir);
+        member.run(io.clone(), config).await.map_err(|error| StartError(error.to_string()))
+    };
+    run.await.expect_err("it goes on until it cannot")
+}
+
+/// What the journals make doubtful (R14, R21).
+fn doubts(recovered: &Recovered, accept_loss: bool) -> Doubts {
+    let those =
+        |is: fn(&RecoveredLog) -> bool| recovered.logs.iter().filter(|(_, log)| is(log)).map(|(id, _)| *id).collect();
+    let has_hole = |log: &RecoveredLog| {
+        let is_kept = |(_, end): &(i64, i64)| *end > log.record.log_start_offset;
+        log.record.damaged.iter().any(is_kept) || log.pieces.iter().any(|piece| matches!(piece, Piece::Damaged(_)))
+    };
+    let may_lack_some = recovered.is_unproved || recovered.lacks_checkpoints() || accept_loss;
+    Doubts {
+        unproved: those(|log| log.record.suspended),
+        only_known: may_lack_some.then(|| those(|_| true)),
+        holed: those(has_hole),
+    }
+}
+
+impl Core {
+    /// Starts the node's member; gives it when it has a cluster.
+    pub(super) async fn join(
+        &self,
+        cluster: &ClusterConfig,
+        data_dir: &Path,
+    ) -> Result<(Rc<Member>, Sender), StartError> {
+        let (member, core) = (Rc::<Member>::default(), self.clone());
+        let run = member.clone().run(self.io().clone(), self.config().of_member(cluster, data_dir));
+        self.io().spawn(Class::Foreground, async move {
+            let error: io::Error = run.await.expect_err("it goes on until it cannot");
+            core.0.expelled.set(error.to_string());
+        });
+        self.0.member.replace(Some(member.clone()));
+        let joined = self.unless_expelled(member.joined()).await?;
+        Ok((member, joined.sender))
+    }
+
+    /// Registers the broker with what its journals say. Gives an image that is as new as any that its disk has known.
+    pub(super) async fn register_in(
+        &self,
+        member: &Member,
+        recovered: &Recovered,
+    ) -> Result<Arc<MetadataImage>, StartError> {
+        let config = self.config();
+        let endpoints = config.cluster.as_ref().expect("it has a member").endpoints.clone();
+        let rack = config.settings.static_configs.get("broker.rack").cloned();
+        let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
+        self.unless_expelled(member.register(broker, doubts(recovered, config.accept_loss), config.accept_loss))
+            .await?;
+        Ok(member.begin_to_publish())
+    }
+
+    async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
+        or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
+    }
+
+    /// Publishes the member's images, and takes it the shards' requests, for ever.
+    pub(super) async fn serve_member(&self, member: Rc<Member>) {
+        let core = self.downgrade();
+        member.tell(move |news| core.get().map_or((), |core| core.pass_on(news)));
+        let publish = async {
+            loop {
+                let (image, delta) = member.next_image().await;
+                let offset = image.offset;
+                self.publish((image, delta)).await;
+                member.on_shown(offset);
+            }
+        };
+        let ask = async {
+            loop {
+                let (from, token, request) =
+                    self.0.control_bell.until(|| self.0.controls.borrow_mut().pop_front()).await;
+                let (core, reply) = (self.clone(), member.ask(self.io(), request));
+                self.io().spawn(Class::Foreground, async move {
+                    core.send(from, Message::ControlReply(token, reply.await.expect("each request has its reply")));
+                });
+            }
+        };
+        or(publish, or(ask, self.publish_cluster_figures(&member))).await
+    }
+
+    async fn publish_cluster_figures(&self, member: &Member) {
+        let (stats, own, pace) = (&self.io().stats().replication, self.config().node_id, Pace::new(self.io()));
+        loop {
+            let image = self.image();
+            stats.is_controller.set(member.is_active().into());
+            if stats.metadata_offset.get() != image.offset {
+                let (mut under_replicated, mut under_min_isr, mut offline) = (0, 0, 0);
+                for topic in image.topics.values() {
+                    pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+                    let (led, min) =
+                        (topic.partitions.iter().filter(|it| it.leader == own), image.min_insync_replicas(topic));
+                    under_replicated +=
+                        led.clone().filter(|it| it.isr.len() < it.replicas.len() - it.adding.len()).count();
+                    under_min_isr += led.filter(|it| it.isr.len() < it.effective_min_isr(min)).count();
+                    offline += topic.partitions.iter().filter(|it| it.leader == NO_LEADER).count();
+                }
+                stats.under_replicated.set(under_replicated as i64);
+                stats.under_min_isr.set(under_min_isr as i64);
+                stats.offline.set(offline as i64);
+                stats.fenced_brokers.set(image.brokers.keys().filter(|id| image.is_fenced(**id)).count() as i64);
+                stats.metadata_offset.set(image.offset);
+            }
+            self.io().sleep(FIGURES_INTERVAL).await;
+        }
+    }
+
+    fn pass_on(&self, news: News) {
+        match news {
+            News::Lease(lease) => (0..self.shards()).for_each(|shard| self.send(shard, Message::Lease(lease))),
+            // Who believes in other cores has not seen this process's registration yet.
+            News::Stream(from, route, stream)
+                if route.to_shards as usize == self.shards()
+                    && route.to < route.to_shards
+                    && route.from < route.from_shards =>
+            {
+                stream
+                    .detach()
+                    .into_iter()
+                    .for_each(|stream| self.send(route.to as usize, Message::Stream(from, route, stream)));
+            }
+            News::Stream(.., stream) => stream.shutdown(),
+        }
+    }
+
+    /// Answers when the cluster knows that.
+    pub(super) async fn change_presence(self, from: usize, token: u64, presence: Presence) {
+        let member = self.0.member.borrow().clone().expect("the start has made it");
+        match presence {
+            Presence::Ready => member.be_ready().await,
+            Presence::Stopping => {
+                let late = async {
+                    self.io().sleep(HAND_OVER_PATIENCE).await;
+                    tracing::warn!("no controller has taken this broker's partitions from it; it stops all the same");
+                };
+                or(member.hand_over(), late).await;
+            }
+        }
+        self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
+    }
+
+    /// Asks the controller for the changes that the shard's leaders want, all that wait at once, for ever.
+    pub(super) async fn change_isrs(&self, shard: &Shard) {
+        loop {
+            let changes = shard.next_isr_changes().await;
+            let reply = self.controller(ControllerRequest::AlterPartitions(changes.clone())).await;
+            let Some(ControllerReply::AlterPartitions(results)) = reply else { return };
+            changes.iter().zip(results).for_each(|((id, change), result)| shard.on_isr_change(*id, change, result));
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! The other nodes as a voter knows them by their beats, and what the active controller owes them: metadata, and replies.
+//!
+//! Who has no vote is sent what is committed, one message for each beat, and so is a voter that the kept entries do not reach. A reply
+//! waits until all brokers show what it speaks of, so that a client may go to any of them next. Nothing here is durable.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::active::{Active, Asker};
+use super::message::{Ask, Beat, Message, SnapshotPart};
+use super::raft_log::RaftLog;
+use super::snapshot_batches;
+use crate::controller::voters::{NodeState, QuorumState};
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::io::{Instant, Io};
+use crate::link::frame::Sender;
+use crate::metadata::MetadataImage;
+use crate::protocol::{ErrorCode, Refusal, Uuid};
+
+/// A process is forgotten that was not heard for so long; so many are known at most.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
+const MOST_VISITORS: usize = 4096;
+/// The longest that a reply waits for brokers.
+const HELD_AT_MOST: Duration = Duration::from_millis(500);
+/// Entries of one message, in bytes.
+const WINDOW_BYTES: u64 = 4 << 20;
+/// A snapshot that nobody has asked for in so long is let go.
+const SNAPSHOT_KEPT: Duration = Duration::from_secs(10);
+/// Who is to get a vote has had all that was committed within so many milliseconds.
+const CAUGHT_UP_WITHIN_MS: i64 = 5_000;
+
+/// See the module.
+pub(super) struct Desk {
+    io: Io,
+    /// By incarnation.
+    visitors: BTreeMap<Uuid, Visitor>,
+    held: VecDeque<Held>,
+    snapshot: Option<Snapshot>,
+}
+
+struct Visitor {
+    sender: Sender,
+    beat: Beat,
+    heard: Instant,
+    heard_ms: i64,
+    caught_up_ms: i64,
+    /// Whether it was sent no metadata since its last beat.
+    is_hungry: bool,
+    /// See [`Ask::oldest`].
+    oldest: u64,
+    /// Its requests in this term, with their replies once these have left.
+    requests: BTreeMap<u64, Option<Message>>,
+}
+
+struct Held {
+    to: Asker,
+    offset: i64,
+    reply: ControllerReply,
+    until: Instant,
+}
+
+struct Snapshot {
+    index: u64,
+    term: u64,
+    parts: Vec<Bytes>,
+    used: Instant,
+}
+
+impl Desk {
+    pub(super) fn new(io: &Io) -> Desk {
+        Desk { io: io.clone(), visitors: BTreeMap::new(), held: VecDeque::new(), snapshot: None }
+    }
+
+    pub(super) fn on_beat(&mut self, sender: Sender, beat: Beat, image: &MetadataImage) {
+        let (heard, heard_ms) = (self.io.now(), self.io.wall_clock_ms());
+        if !self.visitors.contains_key(&sender.incarnation) {
+            self.visitors.retain(|_, it| heard.since(it.heard) < FORGOTTEN_AFTER);
+            if self.visitors.len() >= MOST_VISITORS {
+                return;
+            }
+        }
+        let (oldest, requests) = Default::default();
+        let new = Visitor { sender, beat, heard, heard_ms, caught_up_ms: -1, is_hungry: true, oldest, requests };
+        let it = self.visitors.entry(sender.incarnation).or_insert(new);
+        (it.beat, it.heard, it.heard_ms, it.is_hungry) = (beat, heard, heard_ms, true);
+        if beat.applied >= image.offset {
+            it.caught_up_ms = heard_ms;
+        }
+    }
+
+    /// All processes that were heard lately.
+    pub(super) fn senders(&self) -> impl Iterator<Item = Sender> {
+        self.visitors.values().map(|it| it.sender)
+    }
+
+    /// The process of that node that was heard last.
+    pub(super) fn last_of(&self, node_id: i32) -> Option<Sender> {
+        self.newest(node_id).map(|it| it.sender)
+    }
+
+    fn newest(&self, node_id: i32) -> Option<&Visitor> {
+        self.visitors.values().filter(|it| it.sender.node_id == node_id).max_by_key(|it| it.heard)
+    }
+
+    /// What was asked in another term may never be decided.
+    pub(super) fn on_new_term(&mut self) {
+        self.visitors.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
+    }
+
+    /// Has a request decided, unless it has come before. Gives the reply that its sender has missed.
+    pub(super) fn on_ask(&mut self, from: Sender, ask: Ask, active: &mut Active) -> Option<Message> {
+        let it = self.visitors.get_mut(&from.incarnation)?;
+        it.oldest = it.oldest.max(ask.oldest);
+        it.requests = it.requests.split_off(&it.oldest);
+        if ask.number < it.oldest || it.requests.contains_key(&ask.number) && !planted!(AskedTwice) {
+            return it.requests.get(&ask.number)?.clone();
+        }
+        it.requests.insert(ask.number, None);
+        match self.check(&ask.request, active.image()) {
+            Ok(()) => active.ask((from, ask.number), ask.request),
+            Err(why) => self.hold((from, ask.number), -1, ask.request.refused(&why)),
+        }
+        None
+    }
+
+    /// A vote for a node that does not follow could leave the quorum without a majority.
+    fn check(&self, request: &ControllerRequest, image: &MetadataImage) -> Result<(), Refusal> {
+        let ControllerRequest::AddVoter(id, voter) = request else { return Ok(()) };
+        let why = match self.newest(*id) {
+            _ if image.voters.contains_key(id) => return Ok(()),
+            Some(it) if it.beat.directory_id != voter.directory_id => {
+                format!("Node {id} has the directory {}, and not {}.", it.beat.directory_id, voter.directory_id)
+            }
+            Some(it) if self.io.wall_clock_ms() - it.caught_up_ms < CAUGHT_UP_WITHIN_MS => return Ok(()),
+            _ => format!("Node {id} does not follow the metadata, or has not caught up yet."),
+        };
+        Err(Refusal::new(ErrorCode::RequestTimedOut, why))
+    }
+
+    /// Takes a reply that holds of the image with that offset.
+    pub(super) fn hold(&mut self, to: Asker, offset: i64, reply: ControllerReply) {
+        let is_for_clients = !matches!(
+            reply,
+            ControllerReply::AlterPartitions(_)
+                | ControllerReply::AllocateProducerIds(_)
+                | ControllerReply::DescribeQuorum(_)
+        );
+        let until = self.io.now() + if is_for_clients { HELD_AT_MOST } else { Duration::ZERO };
+        self.held.push_back(Held { to, offset, reply, until });
+    }
+
+    /// The replies that may leave now.
+    pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {
+        if self.held.is_empty() {
+            return Vec::new();
+        }
+        let unfenced = image.brokers.values().filter(|broker| broker.standing.fence.is_none());
+        let shown = unfenced.map(|broker| self.visitors.get(&broker.incarnation).map_or(-1, |it| it.beat.shown)).min();
+        let (now, shown) = (self.io.now(), shown.unwrap_or(i64::MAX));
+        let (due, held) = self.held.drain(..).partition(|held| held.offset <= shown || held.until <= now);
+        self.held = held;
+        let note = |Held { to: (sender, number), offset, reply, .. }| {
+            let message = Message::Reply(number, offset, reply);
+            if let Some(it) = self.visitors.get_mut(&sender.incarnation) {
+                it.requests.insert(number, Some(message.clone()));
+            }
+            (sender, message)
+        };
+        VecDeque::into_iter(due).map(note).collect()
+    }
+
+    /// The metadata that the active controller is to send now.
+    pub(super) fn feed(&mut self, active: &Active, log: &RaftLog) -> Vec<(Sender, Message)> {
+        let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
+        self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_KEPT);
+        for it in self.visitors.values_mut().filter(|it| it.is_hungry && it.beat.applied < image.offset) {
+            let next = it.beat.applied.max(0) as u64 + 1;
+            let voter = image.voters.get(&it.sender.node_id);
+            let message = if next <= log.base_index() {
+                let snapshot = self.snapshot.get_or_insert_with(|| Snapshot::of(active));
+                snapshot.used = now;
+                Message::Snapshot(snapshot.part_after(it.beat.receiving))
+            } else if voter.is_none_or(|voter| voter.directory_id != it.beat.directory_id) {
+                let entries = log.entries_within(next..image.offset as u64 + 1, WINDOW_BYTES);
+                Message::Entries(next, entries.into_iter().map(|entry| (entry.term, entry.data)).collect())
+            } else {
+                continue;
+            };
+            it.is_hungry = false;
+            messages.push((it.sender, message));
+        }
+        messages
+    }
+
+    /// What the active controller, the node `leader`, knows in that term.
+    pub(super) fn describe(&self, image: &MetadataImage, leader: i32, term: u64) -> QuorumState {
+        let state = |id, directory_id, is_voter| {
+            let of_directory = self.visitors.values().filter(|it| it.beat.directory_id == directory_id);
+            let (applied, heard_ms, caught_up_ms) = match of_directory.max_by_key(|it| it.heard) {
+                _ if is_voter && id == leader => (image.offset, self.io.wall_clock_ms(), self.io.wall_clock_ms()),
+                Some(it) => (it.beat.applied, it.heard_ms, it.caught_up_ms),
+                None => (-1, -1, -1),
+            };
+            NodeState { id, directory_id, is_voter, applied, heard_ms, caught_up_ms }
+        };
+        let mut nodes: Vec<NodeState> = image.voters.iter().map(|(id, it)| state(*id, it.directory_id, true)).collect();
+        for it in self.visitors.values() {
+            if nodes.iter().all(|known| known.directory_id != it.beat.directory_id) {
+                nodes.push(state(it.sender.node_id, it.beat.directory_id, false));
+            }
+        }
+        nodes.sort_by_key(|node| node.id);
+        QuorumState { leader, term, committed: image.offset, nodes }
+    }
+}
+
+impl Snapshot {
+    fn of(active: &Active) -> Snapshot {
+        let parts = snapshot_batches(active.image()).into_iter().map(|(_, records)| records).collect();
+        Snapshot { index: active.image().offset as u64, term: active.applied_term(), parts, used: Instant::default() }
+    }
+
+    fn part_after(&self, received: Option<(u64, u32)>) -> SnapshotPart {
+        let (index, term, count) = (self.index, self.term, self.parts.len() as u32);
+        let number = received.filter(|(of, number)| *of == index && *number < count).map_or(0, |(_, number)| number);
+        SnapshotPart { index, term, number, count, records: self.parts[number as usize].clone() }
+    }
+}

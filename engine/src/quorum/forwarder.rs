@@ -1,0 +1,89 @@
+//! A node's requests to the controller, wherever that is.
+//!
+//! A request is sent again until it has a reply. One controller decides it once; its successor cannot know of it, and decides it
+//! again, as Kafka's does. The invariant: a reply is handed on when this node's clients see what it speaks of, unless that takes too long.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::message::Ask;
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::io::{Instant, local};
+use crate::protocol::{ErrorCode, Refusal};
+
+/// A request is sent to the same controller again after so long.
+const AGAIN: Duration = Duration::from_secs(1);
+/// It is given up when no controller was heard for so long since it was asked, and after the longer time in any case.
+const PATIENCE: Duration = Duration::from_secs(5);
+const LONGEST: Duration = Duration::from_secs(60);
+
+/// The active controller, as a node has last heard of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Heard {
+    pub node_id: i32,
+    pub term: u64,
+    pub at: Instant,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Forwarder {
+    next_number: u64,
+    open: BTreeMap<u64, Open>,
+}
+
+struct Open {
+    request: ControllerRequest,
+    reply_to: local::Sender<ControllerReply>,
+    asked: Instant,
+    /// In which term it was last sent, and when.
+    sent: Option<(u64, Instant)>,
+    reply: Option<(i64, ControllerReply)>,
+}
+
+impl Forwarder {
+    pub(super) fn ask(&mut self, now: Instant, request: ControllerRequest) -> local::Receiver<ControllerReply> {
+        let (reply_to, receiver) = local::oneshot();
+        self.open.insert(self.next_number, Open { request, reply_to, asked: now, sent: None, reply: None });
+        self.next_number += 1;
+        receiver
+    }
+
+    pub(super) fn on_reply(&mut self, number: u64, offset: i64, reply: ControllerReply) {
+        if let Some(open) = self.open.get_mut(&number) {
+            open.reply.get_or_insert((offset, reply));
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Hands on the replies that clients may have, who see the image with the offset `shown`. Gives what is to be sent to `controller`.
+    pub(super) fn turn(&mut self, now: Instant, controller: Option<Heard>, shown: i64) -> Vec<Ask> {
+        let is_over = |_: &u64, open: &mut Open| {
+            let last_news = controller.map_or(open.asked, |heard| heard.at.max(open.asked));
+            let is_late = now.since(last_news) > PATIENCE || now.since(open.asked) > LONGEST;
+            is_late || open.reply.as_ref().is_some_and(|(offset, _)| *offset <= shown)
+        };
+        for (_, Open { request, reply_to, reply, .. }) in self.open.extract_if(.., is_over) {
+            let late = || {
+                let why =
+                    "No controller has answered: is a majority of the quorum up? The change may be made all the same.";
+                request.refused(&Refusal::new(ErrorCode::RequestTimedOut, why))
+            };
+            reply_to.send(reply.map_or_else(late, |(_, reply)| reply));
+        }
+        let (Some(Heard { term, .. }), Some(&oldest)) = (controller, self.open.keys().next()) else {
+            return Vec::new();
+        };
+        let is_due = |(_, open): &(&u64, &mut Open)| {
+            open.reply.is_none() && open.sent.is_none_or(|(of, at)| of != term || now.since(at) >= AGAIN)
+        };
+        let ask = |(number, open): (&u64, &mut Open)| {
+            open.sent = Some((term, now));
+            Ask { number: *number, oldest, request: open.request.clone() }
+        };
+        self.open.iter_mut().filter(is_due).map(ask).collect()
+    }
+}

@@ -1,0 +1,316 @@
+//! A member's task that goes round: take what has come, let time pass, decide ([`super::active`]), write and send
+//! ([`super::voter`]), apply, and tell others ([`super::desk`]).
+//!
+//! Every node runs Raft, so that it can answer from the moment that it is given a vote. Until then, and where Raft's entries do not reach
+//! back to it, its image goes ahead of its log, by what the active controller sends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::active::Active;
+use super::desk::Desk;
+use super::founding::{Founder, Founding, Hello, Identity, Wait};
+use super::member::{Member, MemberConfig};
+use super::message::{Beat, Lease, Message, Word};
+use super::raft_log::{Note, RaftLog};
+use super::voter::Voter;
+use crate::controller::sessions::Sessions;
+use crate::controller::{Controller, ControllerReply};
+use crate::io::{Instant, Io};
+use crate::link::frame::Sender;
+use crate::link::peers::{AddressBook, Event, Peers};
+use crate::log::metadata_log::COMPACT_AFTER_BYTES;
+use crate::metadata::{MetadataImage, MetadataRecord, brokers};
+
+/// The longest time between two rounds.
+const ROUND: Duration = Duration::from_millis(10);
+/// Between two hellos while the node is blank.
+const HELLO_PAUSE: Duration = Duration::from_millis(50);
+/// How often it is said what the node waits for.
+const REMINDER: Duration = Duration::from_secs(5);
+
+/// See the module.
+pub(super) struct Round<'a> {
+    member: &'a Member,
+    io: &'a Io,
+    config: &'a MemberConfig,
+    peers: &'a Rc<Peers<Message>>,
+    identity: Identity,
+    /// Of a node that has a part in the founding, or may get one.
+    founder: Option<Founder>,
+    next_hello: Instant,
+    next_reminder: Instant,
+}
+
+/// What a node has that belongs to a cluster.
+struct Parts {
+    founding: Founding,
+    voter: Voter,
+    active: Active,
+    desk: Desk,
+    /// The nonce that all were told last.
+    announced: Option<u64>,
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn new(
+        member: &'a Member,
+        io: &'a Io,
+        config: &'a MemberConfig,
+        peers: &'a Rc<Peers<Message>>,
+        identity: Identity,
+        log: &RaftLog,
+    ) -> Round<'a> {
+        let held = log.kept().founding.clone();
+        let has_part = held.as_ref().map_or(identity.list.contains(&identity.node_id), |held| held.names(&identity));
+        let founder = has_part.then(|| Founder::new(identity.clone(), held, &mut || io.random_u64()));
+        let round = Round {
+            member,
+            io,
+            config,
+            peers,
+            identity,
+            founder,
+            next_hello: io.now(),
+            next_reminder: io.now() + REMINDER,
+        };
+        peers.set_book(round.address_book(&MetadataImage::default()));
+        round
+    }
+
+    /// Until the log has a founding.
+    pub(super) async fn found(&mut self, log: &mut RaftLog) -> io::Result<()> {
+        while log.kept().founding.is_none() {
+            let (seen, mut welcome) = (self.member.bell.rings(), None);
+            if let Some(founder) = &mut self.founder {
+                founder.found(&mut || self.io.random_u64());
+            }
+            for event in self.member.take_events() {
+                match event {
+                    Event::Message(from, Message::Hello(hello), _) => self.hear(from, hello),
+                    Event::Message(_, Message::Welcome(founding), _) if !founding.names(&self.identity) => {
+                        welcome = Some(founding)
+                    }
+                    _ => {}
+                }
+            }
+            let founded = self.founder.as_ref().and_then(Founder::founding).cloned();
+            if let Some(founding) = founded.or(welcome) {
+                log.keep(vec![Note::Founding(founding.clone())]).await?;
+                self.peers.set_own(Sender { cluster_id: founding.cluster_id, ..self.peers.own() });
+                match self.founder.take_if(|founder| founder.founding().is_none()) {
+                    Some(_) => tracing::warn!("{}", Wait::FoundedWithout(founding)),
+                    None => tracing::info!(cluster_id = %founding.cluster_id, "this node has its cluster"),
+                }
+            }
+            self.say_hello(log.kept().founding.is_none());
+            let wait = self.founder.as_ref().and_then(Founder::waits_for);
+            self.remind(|| {
+                wait.map_or("none of --controllers has answered that it has a cluster".to_owned(), |it| it.to_string())
+            });
+            or(self.member.bell.rung_since(seen), self.io.sleep(ROUND)).await;
+        }
+        Ok(())
+    }
+
+    /// From then on.
+    pub(super) async fn go_on(&mut self, mut log: RaftLog) -> io::Result<()> {
+        let (io, began) = (self.io, self.io.now());
+        let mut controller = Controller::new(self.config.settings.clone());
+        controller.bound(self.config.bounds);
+        let mut active = Active::new(io, controller, Sessions::new(io.now(), self.config.timing));
+        log.take_snapshot().try_for_each(|part| active.receive(part))?;
+        let founding = log.kept().founding.clone().expect("it has a cluster");
+        let mut parts = Parts { founding, voter: Voter::new(io, log), active, desk: Desk::new(io), announced: None };
+        // Before its time passes it has to know who votes.
+        self.advance(&mut parts).await?;
+        loop {
+            let seen = self.member.bell.rings();
+            self.member.round_began.set(io.now());
+            for event in self.member.take_events() {
+                self.take(event, &mut parts)?;
+            }
+            parts.voter.tick();
+            self.advance(&mut parts).await?;
+            if parts.voter.has_vote() {
+                let first = |controller: &Controller| self.first_records(controller, &parts.founding);
+                parts.active.decide(first, |data| parts.voter.propose(data)).await;
+                self.announce(&mut parts);
+                self.advance(&mut parts).await?;
+            }
+            self.tell_others(&mut parts);
+            parts
+                .voter
+                .compact_if_grown(&parts.active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES))
+                .await?;
+            self.say_hello(false);
+            if io.now().since(self.member.controller_heard().unwrap_or(began)) > REMINDER {
+                self.remind(|| {
+                    "no controller is heard: a majority of the voters has to be up, and within reach".to_owned()
+                });
+            }
+            or(self.member.bell.rung_since(seen), io.sleep(ROUND)).await;
+        }
+    }
+
+    /// What the first entry of a cluster says before anything else.
+    fn first_records(&self, controller: &Controller, founding: &Founding) -> Vec<MetadataRecord> {
+        let mut records = controller.found(|| founding.cluster_id);
+        if controller.image().voters.is_empty() {
+            for (id, directory_id) in &founding.voters {
+                let address = self.config.controllers.get(id).cloned().unwrap_or_default();
+                records.push(MetadataRecord::Voter {
+                    id: *id,
+                    voter: Some(brokers::Voter { directory_id: *directory_id, address }),
+                });
+            }
+        }
+        records
+    }
+
+    fn take(&mut self, event: Event<Message>, parts: &mut Parts) -> io::Result<()> {
+        let Parts { founding, voter, active, desk, .. } = parts;
+        let (from, message) = match event {
+            Event::Message(from, message, _) => (from, message),
+            Event::Refused(node) => {
+                voter.on_dead(node);
+                let image = active.image().clone();
+                desk.last_of(node)
+                    .into_iter()
+                    .for_each(|last| active.sessions.on_refused(&image, node, last.incarnation));
+                return Ok(());
+            }
+            Event::Stream(..) => unreachable!("that is for shards"),
+        };
+        match message {
+            // F5. A founding without an entry may still be given up.
+            Message::Hello(hello)
+                if hello.founding.is_none() && !founding.names(&hello.identity) && active.image().offset > 0 =>
+            {
+                self.peers.answer(from, Message::Welcome(founding.clone()));
+            }
+            Message::Hello(hello) => self.hear(from, hello),
+            Message::Raft(message) => voter.step(from.node_id, message, active)?,
+            Message::Beat(beat) => self.answer_beat(from, beat, parts),
+            Message::Register(registration, echo) => {
+                drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
+            }
+            Message::NotRegistered(why) => self.remind(|| format!("this broker is not registered yet: {why}")),
+            Message::Entries(first, entries) => {
+                (first..).zip(entries).try_for_each(|(index, (term, data))| active.apply(index, term, data))?;
+            }
+            Message::Snapshot(part) => active.receive(part)?,
+            Message::Ask(ask) if active.term().is_some() => {
+                desk.on_ask(from, ask, active).into_iter().for_each(|reply| self.peers.answer(from, reply));
+            }
+            Message::Ask(_) | Message::Welcome(_) => {}
+            Message::Word(_) | Message::Reply(..) => unreachable!("these wait for no round"),
+        }
+        Ok(())
+    }
+
+    fn answer_beat(&self, from: Sender, beat: Beat, Parts { voter, active, desk, .. }: &mut Parts) {
+        let image = active.image().clone();
+        desk.on_beat(from, beat, &image);
+        beat.heartbeat.into_iter().for_each(|heartbeat| active.sessions.on_heartbeat(self.io.now(), &image, heartbeat));
+        if let Some((term, nonce)) = active.term().zip(active.sessions.nonce()) {
+            let is_alive = image.incarnation(from.node_id) == Some(from.incarnation) && !image.is_fenced(from.node_id);
+            let lease = is_alive.then(|| Lease { sent: beat.sent, unconfirmed: voter.unconfirmed() });
+            self.peers.answer(from, Message::Word(Word { term, nonce, lease }));
+        }
+    }
+
+    /// Has written and sent what Raft wants, and shows what is committed.
+    async fn advance(&mut self, Parts { founding, voter, active, desk, .. }: &mut Parts) -> io::Result<()> {
+        for entry in voter.advance(|to, message| self.peers.send(to, Message::Raft(message))).await? {
+            active.apply(entry.index, entry.term, entry.data)?;
+        }
+        let (image, own) = (active.image().clone(), self.peers.own());
+        voter.follow(&image, founding);
+        if active.term() != voter.active_term() {
+            desk.on_new_term();
+            voter.active_term().into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
+        }
+        self.member.is_active.set(voter.active_term().is_some());
+        for (to, mut reply) in active.set_term(voter.active_term()) {
+            if let (ControllerReply::DescribeQuorum(Ok(state)), Some(term)) = (&mut reply, active.term()) {
+                *state = Some(desk.describe(&image, own.node_id, term));
+            }
+            desk.hold(to, image.offset, reply);
+        }
+        self.member.set_receiving(active.receiving());
+        if image.offset > self.member.image().offset {
+            let was_registered = self.member.is_registered();
+            self.peers.set_book(self.address_book(&image));
+            self.member.set_image(image, active.take_delta());
+            if self.member.is_registered() && !was_registered {
+                voter.log().keep(vec![Note::Registered(own.incarnation)]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A new nonce waits for no beat.
+    fn announce(&self, Parts { active, desk, announced, .. }: &mut Parts) {
+        let nonce = active.sessions.nonce();
+        if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
+            desk.senders().for_each(|to| self.peers.answer(to, Message::Word(Word { term, nonce, lease: None })));
+        }
+    }
+
+    fn tell_others(&self, Parts { voter, active, desk, .. }: &mut Parts) {
+        active.turned_away.drain(..).for_each(|(to, why)| self.peers.answer(to, Message::NotRegistered(why)));
+        let metadata = active.term().map(|_| desk.feed(active, voter.log())).unwrap_or_default();
+        metadata
+            .into_iter()
+            .chain(desk.release(active.image()))
+            .for_each(|(to, message)| self.peers.answer(to, message));
+    }
+
+    /// Every node keeps connections to the voters. These keep one to each broker too, by which they notice its death.
+    fn address_book(&self, image: &MetadataImage) -> AddressBook {
+        let is_voter = image.voters.contains_key(&self.identity.node_id);
+        let of_flags = self.config.controllers.iter().map(|(id, address)| (*id, address.clone()));
+        let of_voters = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone()));
+        let brokers = image.brokers.values().filter(|broker| is_voter || image.voters.contains_key(&broker.id));
+        let of_brokers = brokers.filter_map(|broker| Some((broker.id, broker.cluster_address()?)));
+        let mut book: AddressBook = BTreeMap::new();
+        for (id, address) in of_flags.chain(of_voters).chain(of_brokers).filter(|(_, address)| !address.is_empty()) {
+            let known = book.entry(id).or_default();
+            if !known.contains(&address) {
+                known.push(address);
+            }
+        }
+        book
+    }
+
+    fn hear(&mut self, from: Sender, hello: Hello) {
+        if let Some(founder) = self.founder.as_mut().filter(|_| hello.identity.node_id == from.node_id) {
+            founder.on_hello(hello, &mut || self.io.random_u64());
+        }
+    }
+
+    /// One that holds the founding goes on with that: it offers it to those that it names.
+    fn say_hello(&mut self, is_blank: bool) {
+        if self.io.now() < self.next_hello || (!is_blank && self.founder.is_none()) {
+            return;
+        }
+        self.next_hello = self.io.now() + if is_blank { HELLO_PAUSE } else { self.config.timing.heartbeat };
+        let of_stranger =
+            || Hello { identity: self.identity.clone(), founding: None, nonce: 0, echo: None, round: None };
+        for to in self.config.controllers.keys().filter(|id| **id != self.identity.node_id) {
+            self.peers.send(*to, Message::Hello(self.founder.as_ref().map_or_else(of_stranger, |it| it.hello(*to))));
+        }
+    }
+
+    fn remind(&mut self, sentence: impl FnOnce() -> String) {
+        if self.io.now() >= self.next_reminder {
+            self.next_reminder = self.io.now() + REMINDER;
+            tracing::warn!("{}", sentence());
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! A shard's partitions as replicas in a cluster: who leads, what is committed, and whom that is told.
+//!
+//! [`crate::replication`] decides; here its decisions become what clients see. Logs travel over [`links`]: a leader's by [`sending`],
+//! into a follower's by [`taking`], which has logs cut or emptied by [`mending`]. The invariant: whatever has changed a replica or its
+//! log is followed by [`Shard::follow_up`] before anything is awaited. A broker that is alone has none of this.
+
+pub(super) mod links;
+mod mending;
+mod questions;
+mod sending;
+mod taking;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Shard;
+use super::message::owner;
+use super::partition::Partition;
+use crate::controller::sessions::Timing;
+use crate::io::local::Bell;
+use crate::io::{Instant, Io, Pace};
+use crate::link::frame::Sender;
+use crate::log::{CompactionBounds, Log, PartitionId};
+use crate::metadata::image::Topic;
+use crate::metadata::partitions::IsrChange;
+use crate::metadata::{MetadataImage, Settings};
+use crate::protocol::ErrorCode;
+use crate::replication::contacts::Contacts;
+use crate::replication::{Committed, LogView, Metadata, Patience, Process, Replica};
+use links::{Link, Upstream};
+use mending::Mending;
+
+/// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
+const TICK: Duration = Duration::from_millis(50);
+
+/// What a shard of a cluster has besides its partitions.
+pub(crate) struct Cluster {
+    own: Sender,
+    timing: Timing,
+    patience: Patience,
+    presence: Rc<Presence>,
+    /// The connections that it opens, and those that others have opened, by the broker and shard at the other end.
+    links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
+    upstreams: RefCell<BTreeMap<(i32, usize), Rc<Upstream>>>,
+    /// Leaders that are looked at with the next tick.
+    restless: RefCell<BTreeSet<PartitionId>>,
+    restless_bell: Bell,
+    /// What is to be asked of the controller.
+    isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
+    isr_bell: Bell,
+    /// Throttled replicas are sent nothing before.
+    throttled_until: Cell<Instant>,
+}
+
+/// By what a leader knows whether it may go on.
+struct Presence {
+    io: Io,
+    contacts: RefCell<Contacts>,
+}
+
+/// What a partition of a cluster has besides its log.
+pub(super) struct Replicated {
+    replica: Replica,
+    presence: Rc<Presence>,
+    /// Whether the metadata names this broker among its replicas. If not, it is kept empty until its topic goes: journals may still have
+    /// entries of it, which a new log of that name would be given.
+    is_held: bool,
+    /// Whether its log is being cut or emptied, or waits for a checkpoint: it is given neither appends nor metadata.
+    is_being_mended: bool,
+    /// Of a leader: to each follower, and whether that is throttled.
+    followers: Vec<(Rc<Link>, bool)>,
+    /// And how many the ISR has.
+    in_sync: Option<u64>,
+    /// Of a follower: by which its last append has come.
+    upstream: Option<Rc<Upstream>>,
+}
+
+impl Cluster {
+    pub(crate) fn new(io: &Io, own: Sender, settings: &Settings) -> Cluster {
+        let timing = Timing::of(settings);
+        let lag_ms = settings.static_configs.get("replica.lag.time.max.ms").and_then(|ms| ms.trim().parse().ok());
+        let usual = Patience::default();
+        Cluster {
+            own,
+            timing,
+            patience: Patience { lag: lag_ms.map_or(usual.lag, Duration::from_millis), ..usual },
+            presence: Rc::new(Presence { io: io.clone(), contacts: RefCell::new(Contacts::new(timing.lease)) }),
+            links: RefCell::default(),
+            upstreams: RefCell::default(),
+            restless: RefCell::default(),
+            restless_bell: Bell::default(),
+            isr_changes: RefCell::default(),
+            isr_bell: Bell::default(),
+            throttled_until: Cell::default(),
+        }
+    }
+
+    fn watch(&self, id: PartitionId) {
+        let mut restless = self.restless.borrow_mut();
+        if restless.insert(id) && restless.len() == 1 {
+            self.restless_bell.ring();
+        }
+    }
+}
+
+impl Replicated {
+    /// Whether it leads, and may take that for true.
+    pub(super) fn serves(&self) -> bool {
+        self.replica.takes_produce(self.presence.io.now(), &self.presence.contacts.borrow())
+    }
+
+    pub(super) fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    pub(super) fn has_followers(&self) -> bool {
+        !self.followers.is_empty()
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_held
+    }
+}
+
+/// A log as its replica sees it.
+pub(super) fn view(log: &Log) -> LogView<'_> {
+    LogView {
+        start: log.log_start_offset(),
+        end: log.log_end_offset(),
+        durable_end: log.durable_end_offset(),
+        epochs: log.leader_epochs(),
+        bounds: log.bounds(),
+    }
+}
+
+fn process_of(sender: Sender) -> Process {
+    Process { broker: sender.node_id, incarnation: sender.incarnation }
+}
+
+impl Shard {
+    fn cluster(&self) -> &Cluster {
+        self.cluster.as_ref().expect("only a shard of a cluster has replicas")
+    }
+
+    /// Whether a log is to be made here for that partition.
+    pub(super) fn holds(&self, topic: &Topic, id: PartitionId) -> bool {
+        let is_replica =
+            |cluster: &Cluster| topic.partitions[id.partition as usize].replicas.contains(&cluster.own.node_id);
+        owner(id, self.shards) == self.number && self.cluster.as_ref().is_none_or(is_replica)
+    }
+
+    /// Gives all partitions their first roles, when all that the start has found is durable.
+    pub(super) fn take_first_roles(self: &Rc<Shard>) {
+        let (image, ids) = (self.image(), self.partitions.borrow().keys().copied().collect::<Vec<_>>());
+        ids.into_iter().for_each(|id| self.take_role(&image, id));
+    }
+
+    /// Brokers have come or gone.
+    pub(super) async fn take_all_roles(self: &Rc<Shard>, image: &MetadataImage) {
+        let ids: Vec<_> = self.partitions.borrow().keys().copied().collect();
+        Pace::new(&self.io).map(ids, |id| self.take_role(image, id)).await;
+    }
+
+    /// Has a partition be what the image says (R11).
+    pub(super) fn take_role(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
+        let mut partitions = self.partitions.borrow_mut();
+        let (Some(cluster), Some(partition), Some(topic)) =
+            (&self.cluster, partitions.get_mut(&id), image.topics.get(&id.topic_id))
+        else {
+            return;
+        };
+        let (state, own, log) = (&topic.partitions[id.partition as usize], cluster.own.node_id, partition.log.borrow());
+        let epoch_before = partition.replicated.as_ref().map(|it| it.replica.epoch());
+        let it = partition.replicated.get_or_insert_with(|| {
+            let replica = Replica::new(process_of(cluster.own), Committed::NOTHING, view(&log));
+            let presence = cluster.presence.clone();
+            Box::new(Replicated {
+                replica,
+                presence,
+                is_held: true,
+                is_being_mended: false,
+                followers: Vec::new(),
+                in_sync: None,
+                upstream: None,
+            })
+        });
+        if it.is_being_mended {
+            return;
+        }
+        let metadata = Metadata {
+            image,
+            state,
+            min_insync_replicas: image.min_insync_replicas(topic),
+            allows_unclean_election: image.allows_unclean_election(topic, &self.settings),
+        };
+        it.replica.apply(self.io.now(), metadata, view(&log));
+        let in_sync = it.replica.leads().then_some(state.isr.len() as u64);
+        if let Some((before, now)) = std::mem::replace(&mut it.in_sync, in_sync).zip(in_sync) {
+            self.io.stats().replication.isr_shrinks.add(before.saturating_sub(now));
+            self.io.stats().replication.isr_expands.add(now.saturating_sub(before));
+        }
+        it.is_held = state.replicas.contains(&own);
+        let is_throttled = is_throttled(topic, id.partition, own);
+        let followers = state.replicas.iter().filter(|broker| **broker != own && it.replica.leads());
+        let link =
+            |broker: &i32| Some((self.link_for(image, *broker, id)?, is_throttled && !state.isr.contains(broker)));
+        it.followers = followers.filter_map(link).collect();
+        // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
+        let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
+        drop(log);
+        partition.log.borrow_mut().keep_unflushed(!it.followers.is_empty());
+        if is_taken_away {
+            self.begin_to_mend(id, it, Mending::Empty(0));
+        }
+        self.follow_up(partition);
+        self.tell_followers(partition);
+        if partition.leads_in() == Some(state.unclean_epoch) {
+            accept_loss(&mut partition.log.borrow_mut());
+            self.watched.touch(&partition.log, &mut partition.log.borrow_mut());
+        }
+    }
+
+    /// Does something to a partition's replica, if there is one.
+    fn with_replica<T>(&self, id: PartitionId, act: impl FnOnce(&mut Replicated, LogView<'_>) -> T) -> Option<T> {
+        let mut partitions = self.partitions.borrow_mut();
+        let partition = partitions.get_mut(&id)?;
+        let result = act(partition.replicated.as_mut()?, view(&partition.log.borrow()));
+        self.follow_up(partition);
+        Some(result)
+    }
+
+    /// More of a partition's log is durable, or it begins later.
+    pub(super) fn on_replica_durable(&self, partition: &mut Partition) {
+        let Some(it) = &mut partition.replicated else { return };
+        it.replica.on_durable(view(&partition.log.borrow()));
+        self.follow_up(partition);
+    }
+
+    /// Has clients, coordinators and other brokers learn what the replica has become.
+    fn follow_up(&self, partition: &mut Partition) {
+        let (cluster, id) = (self.cluster(), partition.log.borrow().id);
+        let it = partition.replicated.as_mut().expect("it has a replica");
+        let (leads_in, high_watermark) =
+            (it.replica.leads().then(|| it.replica.epoch()), it.replica.committed().high_watermark);
+        let (lacks_replicas, log) = (!it.replica.has_enough_replicas(), partition.log.borrow());
+        if let Some(upstream) = it.upstream.as_ref().filter(|it_is| Some(it_is.broker()) == it.replica.leader())
+            && !it.is_being_mended
+            && let Some((_, answer)) = it.replica.acknowledge(view(&log))
+        {
+            upstream.answer(id, answer);
+        }
+        it.replica.fences().for_each(|(former, answer)| cluster.fence(former, id, answer));
+        if it.replica.is_restless(view(&log)) {
+            cluster.watch(id);
+        }
+        let committed_before = log.committed_end();
+        drop(log);
+        if partition.leads_in() != leads_in {
+            partition.resign();
+            self.coordinators.close(id);
+            self.shares.close(id);
+            self.count_gone(id);
+            self.started.ring();
+            if let Some(epoch) = leads_in {
+                self.io.stats().replication.leader_changes.add(1);
+                partition.lead(epoch);
+            }
+        }
+        partition.log.borrow_mut().set_high_watermark(high_watermark);
+        if leads_in.is_some() && partition.committed_end() > committed_before {
+            partition.on_committed();
+            self.coordinators.settle(id, partition.committed_end());
+        }
+        if leads_in.is_some() && lacks_replicas {
+            partition.refuse_uncommitted(ErrorCode::NotEnoughReplicasAfterAppend);
+            self.coordinators.refuse_uncommitted(id, ErrorCode::CoordinatorNotAvailable);
+        }
+    }
+
+    /// A leader may have something for its followers.
+    pub(super) fn tell_followers(&self, partition: &Partition) {
+        if let Some(it) = partition.replicated.as_ref().filter(|it| !it.followers.is_empty()) {
+            let id = partition.log.borrow().id;
+            it.followers.iter().for_each(|(link, _)| link.note_due(id));
+            self.cluster().watch(id);
+        }
+    }
+
+    /// The controller has answered a heartbeat; see [`Contacts::on_heartbeat_answered`].
+    pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
+        self.cluster().presence.contacts.borrow_mut().on_heartbeat_answered(sent, unconfirmed);
+    }
+
+    /// Lets time pass for the leaders that wait for something, for ever.
+    pub(super) async fn watch_followers(self: Rc<Shard>) {
+        let (cluster, pace) = (self.cluster(), Pace::new(&self.io));
+        loop {
+            cluster.restless_bell.until(|| (!cluster.restless.borrow().is_empty()).then_some(())).await;
+            self.io.sleep(TICK).await;
+            pace.map(cluster.restless.take(), |id| self.look_at_leader(id)).await;
+        }
+    }
+
+    fn look_at_leader(&self, id: PartitionId) {
+        let cluster = self.cluster();
+        let is_cut_off = self.with_replica(id, |it, log| {
+            if let Some(change) = it.replica.isr_change(self.io.now(), log, cluster.patience) {
+                cluster.isr_changes.borrow_mut().insert(id, change);
+                cluster.isr_bell.ring();
+            }
+            it.followers.iter().for_each(|(link, _)| link.note_due(id));
+            it.replica.leads() && !it.serves()
+        });
+        // Its clients are to look for the one that may have taken its place.
+        if let Some(partition) = self.partitions.borrow_mut().get_mut(&id).filter(|_| is_cut_off == Some(true)) {
+            partition.refuse_uncommitted(ErrorCode::NotLeaderOrFollower);
+            self.coordinators.refuse_uncommitted(id, ErrorCode::NotCoordinator);
+        }
+    }
+
+    /// What leaders want to ask of the controller, once there is anything.
+    pub(crate) async fn next_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
+        let cluster = self.cluster();
+        let all = || Some(cluster.isr_changes.take()).filter(|changes| !changes.is_empty());
+        cluster.isr_bell.until(all).await.into_iter().collect()
+    }
+
+    /// What the controller has said to that.
+    pub(crate) fn on_isr_change(&self, id: PartitionId, change: &IsrChange, result: Result<(), ErrorCode>) {
+        if let Err(error) = result {
+            tracing::debug!(partition = %id, error = error.name(), "a change of the ISR is refused");
+            self.with_replica(id, |it, _| it.replica.on_isr_change_refused(change));
+        }
+    }
+}
+
+/// Whether `leader.replication.throttled.replicas` names that replica.
+fn is_throttled(topic: &Topic, partition: i32, broker: i32) -> bool {
+    let names_it =
+        |list: &String| list.split(',').any(|it| it.trim() == "*" || it.trim() == format!("{partition}:{broker}"));
+    topic.configs.get("leader.replication.throttled.replicas").is_some_and(names_it)
+}
+
+/// An unclean leader's log is all that there is, however far it had come with another's.
+fn accept_loss(log: &mut Log) {
+    let (CompactionBounds { holes, settled, gone, decided, clean }, end) = (log.bounds(), log.log_end_offset());
+    let [holes, settled, gone, decided, clean] = [holes, settled, gone, decided, clean].map(|bound| bound.min(end));
+    log.set_bounds(CompactionBounds { holes, settled, gone, decided, clean });
+    if log.is_suspended() {
+        log.accept_loss();
+    }
+}

@@ -1,0 +1,167 @@
+//! What a leader sends a follower: from memory at once, also before its own flush; from segments beside that, a piece at a time.
+//!
+//! The invariant: whatever a follower does, no more waits for it than two frames. What it has not taken stays in the log.
+
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::links::{Frame, Link};
+use super::view;
+use crate::io::{BYTES_PER_COST, Pace};
+use crate::log::PartitionId;
+use crate::log::reader::{self, Found};
+use crate::replication::Process;
+use crate::replication::message::{Answer, Append, Message};
+use crate::shard::Shard;
+
+/// A frame is full with so many bytes of batches, and the next waits until less than that does.
+const FRAME_BYTES: usize = 1 << 20;
+/// What an append counts for besides its batches.
+const APPEND_BYTES: usize = 128;
+/// So much is read from a segment at a time, and only when less waits for the connection.
+const PIECE_BYTES: usize = 512 << 10;
+/// A log that cannot be read is left alone for so long.
+const READ_RETRY: Duration = Duration::from_secs(1);
+/// A throttled piece has the bytes of so long, or one batch.
+const THROTTLE_STEP: Duration = Duration::from_millis(250);
+/// After a piece nothing is sent for so long at most: the rate may have been raised.
+const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
+
+type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
+
+/// What has become of a try to send from memory.
+enum Sent {
+    Nothing,
+    Bytes(usize),
+    NotInMemory,
+}
+
+impl Shard {
+    /// For as long as the connection lasts.
+    pub(super) async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
+        let pace = Pace::new(&self.io);
+        loop {
+            link.due.any().await;
+            link.outbox.below(FRAME_BYTES).await;
+            let (mut appends, mut bytes, mut cost) = (Vec::new(), 0, 0);
+            while bytes < FRAME_BYTES
+                && let Some(id) = link.due.pop()
+            {
+                cost += 1;
+                match self.add_from_memory(link, id, FRAME_BYTES - bytes, &mut appends) {
+                    Sent::Nothing => {}
+                    Sent::Bytes(added) => {
+                        bytes += APPEND_BYTES + added;
+                        link.due.push(id);
+                    }
+                    Sent::NotInMemory => link.behind.push(id),
+                }
+            }
+            self.push_appends(link, appends);
+            pace.spend(cost + bytes / BYTES_PER_COST).await;
+        }
+    }
+
+    fn add_from_memory(&self, link: &Link, id: PartitionId, max_bytes: usize, appends: &mut Appends) -> Sent {
+        let Some((offsets, is_throttled)) = self.to_send(link, id) else { return Sent::Nothing };
+        let chunks = match offsets.is_empty() {
+            true => Some(Vec::new()),
+            false if is_throttled => None,
+            false => self.partitions.borrow()[&id].log.borrow().copy_from_memory(offsets.clone(), max_bytes),
+        };
+        let Some(chunks) = chunks else { return Sent::NotInMemory };
+        self.add_append(link, id, offsets, chunks, appends).map_or(Sent::NotInMemory, Sent::Bytes)
+    }
+
+    /// What a follower is to be sent next, and whether it is throttled.
+    fn to_send(&self, link: &Link, id: PartitionId) -> Option<(Range<i64>, bool)> {
+        let partitions = self.partitions.borrow();
+        let partition = partitions.get(&id)?;
+        let it = partition.replicated.as_ref()?;
+        let (_, is_throttled) = it.followers.iter().find(|(other, _)| std::ptr::eq(&**other, link))?;
+        Some((it.replica.to_send(self.io.now(), link.broker, view(&partition.log.borrow()))?, *is_throttled))
+    }
+
+    /// These are the first batches of what [`Shard::to_send`] has just said. Gives their bytes; `None` if some are missing.
+    fn add_append(
+        &self,
+        link: &Link,
+        id: PartitionId,
+        offsets: Range<i64>,
+        chunks: Vec<Bytes>,
+        appends: &mut Appends,
+    ) -> Option<usize> {
+        let mut partitions = self.partitions.borrow_mut();
+        let partition = partitions.get_mut(&id).expect("it has something to send");
+        let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
+        let end = if offsets.is_empty() { offsets.end } else { log.end_of_copy(offsets.clone(), &chunks)? };
+        let replica = &mut partition.replicated.as_mut().expect("it leads").replica;
+        appends.push((id, (replica.send(link.broker, offsets.start..end, view(&log)), chunks)));
+        self.io.stats().replication.sent_bytes.add(bytes as u64);
+        Some(bytes)
+    }
+
+    fn push_appends(&self, link: &Link, appends: Appends) {
+        if !appends.is_empty() {
+            link.outbox.push(self.cluster().own, &Frame::Replication(Message::Appends(appends)));
+        }
+    }
+
+    /// For as long as the connection lasts.
+    pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
+        loop {
+            link.behind.any().await;
+            link.outbox.below(PIECE_BYTES).await;
+            let Some(id) = link.behind.pop() else { continue };
+            if let Err(why) = self.send_piece(link, id).await {
+                tracing::error!(partition = %id, follower = link.broker, "a follower cannot catch up: {why}");
+                self.with_replica(id, |it, _| it.replica.rest(link.broker, self.io.now() + READ_RETRY));
+            }
+            self.io.yield_now().await;
+        }
+    }
+
+    async fn send_piece(&self, link: &Link, id: PartitionId) -> io::Result<()> {
+        let (cluster, now) = (self.cluster(), self.io.now());
+        let Some((offsets, is_throttled)) = self.to_send(link, id) else { return Ok(()) };
+        let (log, epoch) =
+            self.partitions.borrow().get(&id).map(|it| (it.log.clone(), it.leads_in())).expect("it leads");
+        let end = offsets.end.min(log.borrow().durable_end_offset());
+        // The next tick looks at it again.
+        if end <= offsets.start || is_throttled && now < cluster.throttled_until.get() {
+            return Ok(());
+        }
+        let rate = self.image().broker_values(&self.settings).number("leader.replication.throttled.rate");
+        let rate = (rate as f64 / self.shards as f64).max(1.0);
+        let most =
+            if is_throttled { PIECE_BYTES.min((rate * THROTTLE_STEP.as_secs_f64()) as usize) } else { PIECE_BYTES };
+        let found = reader::read(&self.io, &log, &self.opened, offsets.start, end, most, true).await;
+        let is_same = self.partitions.borrow().get(&id).is_some_and(|it| it.leads_in() == epoch);
+        link.due.push(id);
+        if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
+            return Ok(());
+        }
+        let damaged = || io::Error::other(format!("the records at {} are damaged", offsets.start));
+        let Found::Batches(chunks) = found? else { return Err(damaged()) };
+        let mut appends = Vec::new();
+        let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
+        self.push_appends(link, appends);
+        if is_throttled {
+            let pause = Duration::from_secs_f64(bytes as f64 / rate).min(LONGEST_THROTTLE);
+            cluster.throttled_until.set(now + pause);
+        }
+        Ok(())
+    }
+
+    /// Takes what a follower says.
+    pub(super) fn take_answer(&self, link: &Link, from: Process, id: PartitionId, answer: &Answer) {
+        let patience = self.cluster().patience;
+        self.with_replica(id, |it, log| it.replica.on_answer(self.io.now(), from, answer, log, patience));
+        if matches!(answer, Answer::Mismatch(..)) {
+            link.due.push(id);
+        }
+    }
+}

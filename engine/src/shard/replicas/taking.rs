@@ -1,0 +1,149 @@
+//! What a follower does with an append: it goes into the same journal, under the same bounds, as a producer's batch.
+//!
+//! The invariant: nothing is awaited between a replica's verdict on an append and what is appended by it.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::links::Upstream;
+use super::mending::Mending;
+use super::view;
+use crate::io::{BYTES_PER_COST, Pace};
+use crate::log::{PartitionId, copies};
+use crate::protocol::ErrorCode;
+use crate::record::batch::{BatchView, batches};
+use crate::replication::Step;
+use crate::replication::message::{Answer, Append, Hindrance};
+use crate::shard::Shard;
+use crate::shard::partition::Partition;
+
+/// What is to be done next about an append.
+enum Next {
+    Done,
+    /// Ask the replica again.
+    Again,
+    /// Wait until there is room for so many bytes.
+    Wait(usize),
+    Answer(Answer),
+}
+
+impl Shard {
+    /// Takes an append, or says why not. What is taken is acknowledged when it is durable.
+    pub(super) async fn take_append(
+        self: &Rc<Shard>,
+        upstream: &Rc<Upstream>,
+        id: PartitionId,
+        append: &Append,
+        chunks: &[Bytes],
+        pace: &Pace,
+    ) {
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
+        self.io.stats().replication.received_bytes.add(bytes as u64);
+        pace.spend(1 + bytes / BYTES_PER_COST).await;
+        let deadline = self.io.now() + self.cluster().patience.retry;
+        loop {
+            match self.judge_append(upstream, id, append, chunks) {
+                Next::Done => return,
+                Next::Again => {}
+                Next::Answer(answer) => return upstream.answer(id, answer),
+                Next::Wait(size) => match self.wait_for_all(id, size, deadline).await {
+                    Ok(()) => {}
+                    // It is only slow, which its leader judges.
+                    Err(ErrorCode::RequestTimedOut) => return upstream.answer(id, append.refused(Hindrance::NotReady)),
+                    Err(_) => return upstream.answer(id, append.refused(Hindrance::Storage)),
+                },
+            }
+        }
+    }
+
+    fn judge_append(
+        self: &Rc<Shard>,
+        upstream: &Rc<Upstream>,
+        id: PartitionId,
+        append: &Append,
+        chunks: &[Bytes],
+    ) -> Next {
+        let not_ready = Next::Answer(append.refused(Hindrance::NotReady));
+        let mut partitions = self.partitions.borrow_mut();
+        let Some(partition) = partitions.get_mut(&id) else { return not_ready };
+        let Some(it) = partition.replicated.as_mut().filter(|it| it.is_held && !it.is_being_mended) else {
+            return not_ready;
+        };
+        let log = partition.log.borrow();
+        // A log that has lost something says nothing to a leader before it has given that up, if it may.
+        if !it.replica.has_seat() && (log.is_suspended() || log.first_damage().is_some()) {
+            if it.replica.may_give_up_log() {
+                let at = log.first_damage().unwrap_or(log.log_end_offset());
+                self.begin_to_mend(id, it, Mending::Cut { at, or_anew: append.log_start });
+            }
+            return not_ready;
+        }
+        let step = it.replica.on_append(upstream.broker(), append, view(&log));
+        drop(log);
+        if it.replica.leader() == Some(upstream.broker()) {
+            it.upstream = Some(upstream.clone());
+        }
+        let mut mend = |mending| {
+            self.begin_to_mend(id, it, mending);
+            Next::Answer(append.refused(Hindrance::NotReady))
+        };
+        let (next, from) = match step {
+            Step::Done => (Next::Done, None),
+            Step::Answer(answer) => (Next::Answer(answer), None),
+            Step::Cut(at) => (mend(Mending::Cut { at, or_anew: append.log_start }), None),
+            Step::Empty(start) => (mend(Mending::Empty(start)), None),
+            Step::Inherit(bounds) => (mend(Mending::Inherit(bounds)), None),
+            Step::Take(from) => (Next::Again, Some(from)),
+        };
+        self.follow_up(partition);
+        match (from, next) {
+            (Some(from), _) => self.append_copies(partition, from, append, chunks),
+            (None, Next::Done) => self.follow_start(partition, append),
+            (None, next) => next,
+        }
+    }
+
+    /// Appends what the leader has from `from` on, as far as there is room.
+    fn append_copies(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> Next {
+        let (mut log, home) = (partition.log.borrow_mut(), partition.home());
+        assert_eq!(from, log.log_end_offset(), "{}: a follower appends at its end", partition.name);
+        if !self.takes_appends() || log.is_broken() || home.is_full() {
+            return Next::Answer(append.refused(Hindrance::Storage));
+        }
+        let all =
+            chunks.iter().flat_map(|chunk| batches(chunk)).map(|batch| batch.expect("a leader sends whole batches"));
+        let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
+        while log.log_end_offset() < append.to {
+            let (end, filler) = (log.log_end_offset(), &mut Vec::new());
+            let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
+                let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
+                assert!(gap_end <= append.bounds.holes, "{}: only compaction leaves a gap", partition.name);
+                *filler = copies::filler(gap_end - end);
+                BatchView::parse(filler).expect("a filler parses")
+            });
+            let size = batch.total_size();
+            if !(self.journal.has_room(size) && home.has_room(size) && self.has_memory() && log.has_direct_room()) {
+                return Next::Wait(size);
+            }
+            log.append_copy(&self.journal, &batch, append.epoch);
+            home.fill(size);
+        }
+        assert_eq!(log.log_end_offset(), append.to, "{}: an append ends where it says", partition.name);
+        Next::Again
+    }
+
+    /// R19: gives up what the leader has, once that is durable here. Until then the leader is to say it again.
+    fn follow_start(&self, partition: &Partition, append: &Append) -> Next {
+        let mut log = partition.log.borrow_mut();
+        let start = append.log_start.min(log.committed_end());
+        if start > log.start_to_be() && self.takes_log_starts() && !self.failure.is_set() {
+            log.advance_start(&self.journal, start);
+        }
+        if log.start_to_be() < append.log_start && append.is_empty() {
+            Next::Answer(append.refused(Hindrance::NotReady))
+        } else {
+            Next::Done
+        }
+    }
+}

@@ -1,0 +1,152 @@
+#!/usr/bin/env bash
+# A cluster on this machine.
+#   scripts/cluster.sh                   three fresh nodes; says where clients find them
+#   scripts/cluster.sh start N [RACKS]   N fresh nodes with the ids 0 to N-1; RACKS has one for each, with commas
+#   stop|kill|pause|resume ID            SIGTERM, SIGKILL (both wait for the end), SIGSTOP, SIGCONT
+#   restart|launch ID                    starts it again on its data; restart waits until it serves
+#   bootstrap | ids | alive | pid ID | log ID [LINES] | wipe (ends all, and deletes their data)
+#   cut A B | cut A clients | dial A B | heal | netup | netdown   only with CLUSTER_NET; else they end with 77
+# Node ID serves clients on CLUSTER_PORT (24000) + 10 * ID, other nodes on the port after that, and its metrics on the next.
+#   BROKER           the binary [the release build, which is made]
+#   CLUSTER_DIR      data, logs, pids            CLUSTER_LOGDIRS   data directories of each node [1]
+#   CLUSTER_SET      settings, 'k=v;k=v'         CLUSTER_FLAGS     more flags for each node
+#   CLUSTER_HOST     the name that clients are told [127.0.0.1]
+#   CLUSTER_QUORUM   combined: the first three nodes are controllers too; apart[:K]: K more processes are, with ids from 3000
+#   CLUSTER_NET      a script with net_run, net_up, net_cut, net_clients, net_dial, net_heal and net_down
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+first_port=${CLUSTER_PORT:-24000}
+dir=${CLUSTER_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-cluster-$first_port}
+if [ -n "${CLUSTER_NET:-}" ]; then
+    # shellcheck source=/dev/null
+    . "$CLUSTER_NET"
+else
+    net_run() { shift; exec "$@"; }
+    net_up() { return 77; }
+    net_heal() { :; }
+    net_down() { :; }
+fi
+
+die() { echo "cluster.sh: $*" >&2; exit 1; }
+list() { cat "$dir/$1" 2>/dev/null || true; }
+slot() { echo $(($1 >= 3000 ? 50 + $1 - 3000 : $1)); }
+port() { echo $((first_port + 10 * $(slot "$1") + ${2:-0})); }
+joined() { local IFS=,; echo "$*"; }
+alive() {
+    local pid
+    pid=$(list "$1/pid") && [ -n "$pid" ] && grep -qsaF "$dir/$1/data0" "/proc/$pid/cmdline"
+}
+# Its last thread may hold its files and ports for a moment after it has lost its command line.
+gone() {
+    for _ in $(seq $(($2 * 100))); do
+        [ "$(find "/proc/$1/task" -mindepth 1 -maxdepth 1 2>/dev/null | wc -l)" -le 1 ] && ! grep -qs '^State:.[^Z]' "/proc/$1/status" && return 0
+        sleep 0.01
+    done
+    return 1
+}
+is_ready() {
+    (exec 3<>"/dev/tcp/127.0.0.1/$(port "$1" 2)" && printf 'GET /ready HTTP/1.1\r\nHost: node\r\n\r\n' >&3 && head -1 <&3 | grep -q ' 200 ') 2>/dev/null
+}
+wait_for() {
+    for _ in $(seq $((${CLUSTER_WAIT:-120} * 20))); do
+        is_ready "$1" && return 0
+        alive "$1" || break
+        sleep 0.05
+    done
+    tail -5 "$dir/$1/log" >&2
+    die "node $1 does not serve"
+}
+
+launch() {
+    local id=$1 command
+    alive "$id" && return 0
+    [ -f "$dir/$id/command" ] || die "there is no node $id"
+    mapfile -t command < "$dir/$id/command"
+    (net_run "$(slot "$id")" setsid "${command[@]}") </dev/null >>"$dir/$id/log" 2>&1 &
+    echo $! > "$dir/$id/pid"
+    for _ in $(seq 500); do alive "$id" && return 0; kill -0 $! 2>/dev/null || break; sleep 0.01; done
+    die "node $id has not started: $(tail -1 "$dir/$id/log")"
+}
+
+start() {
+    local count=$1 quorum=${CLUSTER_QUORUM:-combined} racks controllers=() voters=() id number setting command
+    for id in $(list ids); do alive "$id" && die "node $id still runs: wipe first"; done
+    [ -n "${BROKER:-}" ] || (cd "$root" && cargo build --release --quiet)
+    wipe
+    mkdir -p "$dir"
+    IFS=, read -ra racks <<<"${2:-}"
+    case $quorum in
+        apart*) number=${quorum#apart}; number=${number#:}; mapfile -t controllers < <(seq 3000 $((2999 + ${number:-1})));;
+        *) mapfile -t controllers < <(seq 0 $((count < 3 ? count - 1 : 2)));;
+    esac
+    for id in "${controllers[@]}"; do voters+=("$id@127.0.0.1:$(port "$id" 1)"); done
+    seq 0 $((count - 1)) > "$dir/ids"
+    printf '%s\n' "${controllers[@]}" | cat - "$dir/ids" | sort -nu > "$dir/all"
+    for id in $(list all); do
+        command=("${BROKER:-$root/target/release/corelog}" --node-id "$id" --controllers "$(joined "${voters[@]}")"
+            --cluster-listen "127.0.0.1:$(port "$id" 1)" --listen "127.0.0.1:$(port "$id")"
+            --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --metrics "127.0.0.1:$(port "$id" 2)")
+        [ "$id" -lt 3000 ] || command+=(--roles controller)
+        [ "$id" -ge 3000 ] || [ -z "${racks[$id]:-}" ] || command+=(--rack "${racks[$id]}")
+        for number in $(seq 0 $((${CLUSTER_LOGDIRS:-1} - 1))); do command+=(--data-dir "$dir/$id/data$number"); done
+        while read -r setting; do [ -z "$setting" ] || command+=(--set "$setting"); done < <(tr ';' '\n' <<<"${CLUSTER_SET:-}")
+        mkdir -p "$dir/$id"
+        # shellcheck disable=SC2086
+        printf '%s\n' "${command[@]}" ${CLUSTER_FLAGS:-} > "$dir/$id/command"
+        launch "$id"
+    done
+    for id in $(list ids); do wait_for "$id"; done
+}
+
+end() {
+    local pid
+    alive "$1" || return 0
+    pid=$(list "$1/pid")
+    kill "-$2" "$pid"
+    kill -CONT "$pid" 2>/dev/null || true
+    gone "$pid" "${CLUSTER_STOP_WAIT:-120}" || die "node $1 does not end"
+}
+
+wipe() {
+    local id
+    for id in $(list all); do end "$id" KILL; done
+    net_down
+    for id in $(list all); do rm -rf "${dir:?}/$id"; done
+    rm -f "$dir/ids" "$dir/all"
+}
+
+bootstrap() {
+    local addresses=() id
+    for id in $(list ids); do addresses+=("127.0.0.1:$(port "$id")"); done
+    joined "${addresses[@]}"
+}
+
+verb=${1:-}
+shift || true
+# shellcheck disable=SC2046
+case $verb in
+    '') start 3; echo "Three nodes serve $(bootstrap), with data and logs in $dir. scripts/cluster.sh wipe ends them.";;
+    start) start "$@";;
+    stop) end "$1" TERM;;
+    kill) end "$1" KILL;;
+    pause) alive "$1" && kill -STOP "$(list "$1/pid")";;
+    resume) alive "$1" && kill -CONT "$(list "$1/pid")";;
+    launch) launch "$1";;
+    restart) launch "$1"; [ "$1" -ge 3000 ] || wait_for "$1";;
+    # What is acknowledged is on stable storage: no start asks how the last process has ended.
+    unclean) ! alive "$1" || die "node $1 runs";;
+    wipe) wipe;;
+    bootstrap) bootstrap;;
+    # No controller serves Kafka's protocol.
+    controllers) echo;;
+    ids) list ids | xargs;;
+    alive) for id in $(list ids); do alive "$id" && echo -n "$id "; done; echo;;
+    pid) list "$1/pid";;
+    log) tail -n "${2:-20}" "$dir/$1/log";;
+    cut) net_up $(list ids) || exit 77; if [ "$2" = clients ]; then net_clients "$1"; else net_cut "$1" "$2"; fi;;
+    dial) net_up $(list ids) || exit 77; net_dial "$1" "$2";;
+    heal) net_heal;;
+    netup) net_up $(list ids) || exit 77;;
+    netdown) net_down;;
+    *) sed -n '2,/^set /{/^#/s/^# \?//p}' "$0" >&2; exit 2;;
+esac

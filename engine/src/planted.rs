@@ -16,6 +16,8 @@ pub enum Bug {
     BoundsNotCheckpointed,
     /// acks=all is answered when the leader has the batch.
     AcknowledgesAlone,
+    /// A deposed controller takes an image that its successor has sent it for the outcome of its own entry.
+    RepliesByOthersEntry,
     /// A request that is sent to the controller again is decided again.
     AskedTwice,
     /// A group is written without its flush.
@@ -278,8 +280,13 @@ pub enum Bug {
 
 impl Bug {
     /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
-    pub const OF_QUORUM: [Bug; 4] =
-        [Bug::AskedTwice, Bug::AcknowledgesEntryEarly, Bug::DecidesBeforeOwnEntry, Bug::RepliesBeforeCommit];
+    pub const OF_QUORUM: [Bug; 5] = [
+        Bug::RepliesByOthersEntry,
+        Bug::AskedTwice,
+        Bug::AcknowledgesEntryEarly,
+        Bug::DecidesBeforeOwnEntry,
+        Bug::RepliesBeforeCommit,
+    ];
 
     /// Errors of a cluster's brokers: the simulation of `server` plants them.
     pub const OF_CLUSTERS: [Bug; 3] = [Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones, Bug::BoundsNotCheckpointed];

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
 use super::{Context, dynamic_configs, topics};
-use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Settings, Update};
+use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Update};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, in_force, topic_configs};
 use crate::metadata::features;
@@ -132,7 +132,8 @@ enum Kind {
 
 impl<'a> Target<'a> {
     fn find(context: &Context<'a>, resource: &ConfigResource) -> Result<Target<'a>, Refusal> {
-        let broker = context.image.broker_values(context.settings);
+        let named = if let ConfigResource::Broker(name) = resource { name.parse().ok() } else { None };
+        let broker = context.image.values_of(named.unwrap_or(context.settings.node_id), context.settings);
         let has_eligible_leaders = features::level(context.image, features::ELIGIBLE_LEADER_REPLICAS_VERSION) > 0;
         match resource {
             ConfigResource::Topic(name) => {
@@ -144,7 +145,7 @@ impl<'a> Target<'a> {
                 Ok(Target { kind: Kind::Topic(*id), current, broker, has_eligible_leaders })
             }
             ConfigResource::Broker(name) => {
-                let id = broker_id(name, context.settings)?;
+                let id = broker_id(name, context)?;
                 let current = match id {
                     None => Some(&context.image.cluster_configs),
                     Some(id) => context.image.broker_configs.get(&id),
@@ -261,14 +262,15 @@ impl<'a> Target<'a> {
     }
 }
 
-fn broker_id(name: &str, settings: &Settings) -> Result<Option<i32>, Refusal> {
+fn broker_id(name: &str, context: &Context<'_>) -> Result<Option<i32>, Refusal> {
+    let settings = context.settings;
     let invalid = |why| Err(Refusal::new(ErrorCode::InvalidRequest, why));
     if name.is_empty() {
         return Ok(None);
     }
     match name.parse::<i32>() {
         Err(_) => invalid(format!("Node id must be an integer, but it is: {name}")),
-        Ok(id) if id != settings.node_id => {
+        Ok(id) if id != settings.node_id && !context.image.brokers.contains_key(&id) => {
             invalid(format!("Unexpected broker id, expected {}, but received {name}", settings.node_id))
         }
         Ok(id) => Ok(Some(id)),

@@ -99,12 +99,21 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// Sends a message to a node of the book, or to the own one.
+    /// Sends a message to a node, also to the own one. One that is not in the book gets it by a connection that it has opened.
     pub fn send(&self, to: i32, message: M) {
         if to == self.own().node_id {
             return (self.deliver)(Event::Message(self.own(), message, 0));
         }
-        self.book.borrow().get(&to).into_iter().for_each(|peer| self.queue(&peer.outbox, &message));
+        if let Some(peer) = self.book.borrow().get(&to) {
+            return self.queue(&peer.outbox, &message);
+        }
+        let accepted = self.accepted.borrow();
+        accepted
+            .values()
+            .rev()
+            .find(|it| self.node_of(it) == Some(to))
+            .into_iter()
+            .for_each(|it| self.queue(&it.outbox, &message));
     }
 
     /// Sends a message to that very process, by the connection that it has opened: nobody need know its address.

@@ -49,13 +49,17 @@ impl Log {
     /// Appends a leader's batch, which begins at the log's end. The journal has room.
     pub(crate) fn append_copy(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
         let end = self.log_end_offset();
-        // An epoch in which it has led, or begun, and nothing was written.
-        if self.leader_epochs().starts().last().is_some_and(|(_, start)| *start >= end) {
-            *self.epochs() = self.leader_epochs().before(end);
-        }
+        self.forget_empty_epochs(end);
         assert!(self.leader_epochs().latest() <= Some(epoch), "{}: epochs do not go back", self.id);
         assert!(batch.base_offset() == end || batch.record_count() == 0, "{}: a record keeps its offset", self.id);
         self.append(journal, batch, epoch);
+    }
+
+    /// An epoch in which nothing was written may be newer than that of the batch which comes at `offset`.
+    pub(super) fn forget_empty_epochs(&mut self, offset: i64) {
+        if self.leader_epochs().starts().last().is_some_and(|(_, start)| *start >= offset) {
+            *self.epochs() = self.leader_epochs().before(offset);
+        }
     }
 
     /// How far it is compacted.

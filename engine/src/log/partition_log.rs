@@ -664,6 +664,8 @@ impl Log {
     /// An entry of this log has become durable in a journal file; gives the records that it stands for.
     pub(crate) fn on_durable(&mut self, entry: &Entry, bytes: Bytes, file_sequence: u64) -> Bytes {
         match entry.kind {
+            // The log was emptied since.
+            EntryKind::LogStart if entry.ownership < self.ownership => return Bytes::new(),
             EntryKind::LogStart => {
                 self.start_at(entry.base_offset);
                 return Bytes::new();
@@ -830,6 +832,7 @@ impl Log {
     pub(crate) fn adopt(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery hands on whole batches");
+            self.forget_empty_epochs(batch.base_offset());
             self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
             if !planted!(ForgetProducerState) {
                 self.note_producer(&batch, batch.base_offset());

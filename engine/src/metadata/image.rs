@@ -456,7 +456,12 @@ impl MetadataImage {
 
     /// The values in force of the broker that was started with `settings`.
     pub fn broker_values<'a>(&'a self, settings: &'a Settings) -> BrokerValues<'a> {
-        BrokerValues::new(settings, self.broker_configs.get(&settings.node_id), &self.cluster_configs)
+        self.values_of(settings.node_id, settings)
+    }
+
+    /// Those of any broker, if it was started with the same.
+    pub(crate) fn values_of<'a>(&'a self, broker: i32, settings: &'a Settings) -> BrokerValues<'a> {
+        BrokerValues::new(settings, self.broker_configs.get(&broker), &self.cluster_configs)
     }
 }
 

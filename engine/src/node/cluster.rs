@@ -1,6 +1,6 @@
 //! The metadata core of a node of a cluster: its member of the quorum, and what goes between that and the shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,6 +18,8 @@ use crate::controller::sessions::Timing;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, Io, Pace};
 use crate::link::frame::Sender;
+use crate::log::PartitionId;
+use crate::log::log_record::LogRecord;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
@@ -107,22 +109,37 @@ impl Core {
         Ok((member, joined.sender))
     }
 
-    /// Registers the broker with what its journals say. Gives an image that is as new as any that its disk has known.
+    /// Registers the broker with what its journals say, and with the partitions whose directories are missing. Gives an image that is as
+    /// new as any that its disk has known.
     pub(super) async fn register_in(
         &self,
         member: &Member,
-        recovered: &Recovered,
+        recovered: &mut Recovered,
+        without_files: BTreeSet<PartitionId>,
     ) -> Result<Arc<MetadataImage>, StartError> {
         let config = self.config();
         let endpoints = config.cluster.as_ref().expect("it has a member").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
-        self.unless_expelled(member.register(broker, doubts(recovered, config.accept_loss), config.accept_loss))
-            .await?;
-        Ok(member.begin_to_publish())
+        let mut doubts = doubts(recovered, config.accept_loss);
+        doubts.holed.extend(&without_files);
+        self.unless_expelled(member.register(broker, doubts, config.accept_loss)).await?;
+        let image = member.begin_to_publish();
+        let is_seatless = |id: &&PartitionId| {
+            image
+                .partition(id.topic_id, id.partition)
+                .is_some_and(|state| state.seats().all(|seat| seat != config.node_id))
+        };
+        // These have all anew from their leaders. A last seat waits for its directory, which may only not be mounted.
+        for id in without_files.iter().filter(is_seatless) {
+            let log = recovered.logs.get_mut(id).expect("a checkpoint or a journal has named its files");
+            let record = LogRecord { ownership: log.record.ownership, cut: log.record.cut, ..LogRecord::new(*id) };
+            *log = RecoveredLog { record, pieces: Vec::new() };
+        }
+        Ok(image)
     }
 
-    async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
+    pub(super) async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
         or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
     }
 

@@ -232,6 +232,11 @@ impl Core {
         }
     }
 
+    /// Whether this broker of a cluster hears no controller, and this core none of the brokers that it replicates with.
+    pub fn is_isolated(&self) -> bool {
+        self.config().cluster.is_some() && self.shard().is_isolated()
+    }
+
     fn shard(&self) -> Rc<Shard> {
         self.0.shard.borrow().clone().expect("this is a shard's core")
     }

@@ -41,7 +41,7 @@ impl Losses {
         let may_lack_journals =
             lacks_journals || directories.is_left_out_too_early() || !(0..directories.journals).all(is_there);
         let refusal = refuse_lost_journals(&journals_dir(data_dir), recovered, is_alone && !image.topics.is_empty())
-            .and_then(|()| refuse_older_metadata(data_dir, recovered, image))
+            .and_then(|()| if is_alone { refuse_older_metadata(data_dir, recovered, image) } else { Ok(()) })
             .and_then(|()| refuse_missing_directory(&directories.missing, survey.lost(), may_lack_journals))
             .and_then(|()| refuse_lost_journal(lost_journal));
         Losses { lacks_journals, refusal }

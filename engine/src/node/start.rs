@@ -82,7 +82,7 @@ impl Core {
             make_dir(io, &quarantine).await.map_err(StartError::io(quarantine.display()))?;
         }
         let started = io.now();
-        let recovered = self.recover().await?;
+        let mut recovered = self.recover().await?;
         tracing::info!(
             bytes_read = recovered.bytes_read,
             partitions = recovered.logs.len(),
@@ -90,12 +90,22 @@ impl Core {
             millis = io.now().since(started).as_millis() as u64,
             "journals are read"
         );
+        let cannot_look = "the data directories cannot be looked through";
         let image = match &source {
             Source::Alone(quorum) => quorum.image(),
-            Source::Cluster(member, _) => self.register_in(member, &recovered).await?,
+            Source::Cluster(member, _) => {
+                // A start that is refused must not have cost a seat.
+                let image = self.unless_expelled(member.caught_up()).await?;
+                let survey =
+                    Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
+                if !config.accept_loss {
+                    Losses::of(data_dir, config.node_id, &directories, &survey).refusal?;
+                }
+                let without_files = survey.lost_ids();
+                self.register_in(member, &mut recovered, without_files).await?
+            }
         };
         warn_of_partitions(&image, config.bounds().partitions);
-        let cannot_look = "the data directories cannot be looked through";
         let survey = Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
         let losses = Losses::of(data_dir, config.node_id, &directories, &survey);
         if !config.accept_loss {

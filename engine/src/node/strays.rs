@@ -129,8 +129,13 @@ impl<'a> Survey<'a> {
 
     /// How many partitions have files that are in none of the data directories.
     pub(super) fn lost(&self) -> usize {
-        let there = self.entries.iter().flatten().filter_map(|directory| self.known(directory));
-        self.known.len() - there.collect::<BTreeSet<_>>().len()
+        self.lost_ids().len()
+    }
+
+    /// Which these are.
+    pub(super) fn lost_ids(&self) -> BTreeSet<PartitionId> {
+        let there: BTreeSet<_> = self.entries.iter().flatten().filter_map(|directory| self.known(directory)).collect();
+        self.known.iter().map(|(_, id)| *id).filter(|id| !there.contains(id)).collect()
     }
 
     /// Removes directories of topics that are gone, and what a deletion or a move left half done. A damaged journal may have

@@ -28,6 +28,8 @@ const HELD_AT_MOST: Duration = Duration::from_millis(500);
 const WINDOW_BYTES: u64 = 4 << 20;
 /// A snapshot that nobody has asked for in so long is let go.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(10);
+/// A voter counts as up that was heard within this.
+const HEARD_WITHIN: Duration = Duration::from_secs(1);
 /// Who is to get a vote has had all that was committed within so many milliseconds.
 const CAUGHT_UP_WITHIN_MS: i64 = 5_000;
 
@@ -125,8 +127,21 @@ impl Desk {
         None
     }
 
-    /// A vote for a node that does not follow could leave the quorum without a majority.
+    /// A vote for a node that does not follow, or one less among those that do, could leave the quorum without a majority.
     fn check(&self, request: &ControllerRequest, image: &MetadataImage) -> Result<(), Refusal> {
+        if let ControllerRequest::RemoveVoter(id, _) = request {
+            let left: Vec<Uuid> =
+                image.voters.iter().filter(|(other, _)| *other != id).map(|(_, it)| it.directory_id).collect();
+            let is_heard = |it: &Visitor| self.io.now().since(it.heard) < HEARD_WITHIN;
+            let heard = left
+                .iter()
+                .filter(|id| self.visitors.values().any(|it| it.beat.directory_id == **id && is_heard(it)))
+                .count();
+            let why = format!("Without node {id} no majority of the voters would be up.");
+            return (left.is_empty() || 2 * heard > left.len())
+                .then_some(())
+                .ok_or(Refusal::new(ErrorCode::RequestTimedOut, why));
+        }
         let ControllerRequest::AddVoter(id, voter) = request else { return Ok(()) };
         let why = match self.newest(*id) {
             _ if image.voters.contains_key(id) => return Ok(()),
@@ -171,7 +186,7 @@ impl Desk {
         VecDeque::into_iter(due).map(note).collect()
     }
 
-    /// The metadata that the active controller is to send now.
+    /// The metadata that the quorum's leader is to send now: also before it is active, for which it may need who is behind.
     pub(super) fn feed(&mut self, active: &Active, log: &RaftLog) -> Vec<(Sender, Message)> {
         let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
         self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_KEPT);
@@ -182,7 +197,7 @@ impl Desk {
                 let snapshot = self.snapshot.get_or_insert_with(|| Snapshot::of(active));
                 snapshot.used = now;
                 Message::Snapshot(snapshot.part_after(it.beat.receiving))
-            } else if voter.is_none_or(|voter| voter.directory_id != it.beat.directory_id) {
+            } else if !it.beat.has_vote || voter.is_none_or(|voter| voter.directory_id != it.beat.directory_id) {
                 let entries = log.entries_within(next..image.offset as u64 + 1, WINDOW_BYTES);
                 Message::Entries(next, entries.into_iter().map(|entry| (entry.term, entry.data)).collect())
             } else {

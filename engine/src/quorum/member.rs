@@ -109,6 +109,10 @@ pub struct Member {
     beat_bell: Bell,
 
     controller: Cell<Option<Heard>>,
+    /// The offset of the image that it had then.
+    committed: Cell<i64>,
+    /// The voters as another node has told them, with the offset of its image.
+    pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
     forward_bell: Bell,
 }
@@ -138,11 +142,14 @@ impl Member {
         let (member, of_peers) = (self.clone(), io.clone());
         let peers = Peers::start(&io, own, listener, move |event| member.receive(&of_peers, event));
         let mut round = Round::new(&self, &io, &config, &peers, identity, &log);
-        round.found(&mut log).await?;
-        let incarnations = log.kept().incarnations.clone();
-        self.joined.replace(Some(Joined { sender: peers.own(), directory_id, incarnations }));
-        self.changed.ring();
-        or(round.go_on(log), or(self.beat(&io, &config, &peers), self.forward(&io, &peers))).await
+        let take_part = async {
+            round.found(&mut log).await?;
+            let incarnations = log.kept().incarnations.clone();
+            self.joined.replace(Some(Joined { sender: peers.own(), directory_id, incarnations }));
+            self.changed.ring();
+            or(round.go_on(log), self.beat(&io, &config, &peers)).await
+        };
+        or(take_part, self.forward(&io, &peers)).await
     }
 
     /// Completes when it has a cluster.
@@ -164,6 +171,14 @@ impl Member {
     pub fn ask(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
         self.forward_bell.ring();
         self.forwarder.borrow_mut().ask(io.now(), request)
+    }
+
+    /// Gives an image that is as new as a controller's has been since the start.
+    pub(crate) async fn caught_up(&self) -> Arc<MetadataImage> {
+        let image = || {
+            Some(self.image()).filter(|image| self.controller.get().is_some() && image.offset >= self.committed.get())
+        };
+        self.changed.until(image).await
     }
 
     /// Registers the node's broker, fenced. Gives an image with that: it has all that any process of this node has known.
@@ -278,19 +293,20 @@ impl Member {
         }
     }
 
-    fn hear(&self, io: &Io, node_id: i32, Word { term, nonce, lease }: Word) {
+    fn hear(&self, io: &Io, node_id: i32, Word { term, committed, nonce, lease }: Word) {
         let before = self.controller.get();
         if before.is_some_and(|before| before.term > term) {
             return;
         }
         self.controller.set(Some(Heard { node_id, term, at: io.now() }));
+        self.committed.set(committed);
+        self.changed.ring();
         if self.nonces.borrow_mut().insert(node_id, nonce) != Some(nonce) {
             self.ring_all();
         }
         if let Some(lease) = lease {
             self.pass_on(News::Lease(lease));
             self.has_had_lease.set(true);
-            self.changed.ring();
         }
     }
 
@@ -315,7 +331,8 @@ impl Member {
             let is_stuck = io.now().since(self.round_began.get()) > config.timing.lease;
             self.is_active.update(|is_active| is_active && !is_stuck);
             let registration = self.registration.borrow().clone().filter(|_| !is_registered);
-            let voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
+            let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
+            voters.extend(self.hints.borrow().1.keys());
             for voter in voters.into_iter().filter(|_| !is_stuck) {
                 let echo = self.nonces.borrow().get(&voter).copied();
                 let (is_ready, is_stopping) = (self.is_ready.get(), self.is_stopping.get());
@@ -323,6 +340,7 @@ impl Member {
                 let beat = Beat {
                     sent: io.now(),
                     directory_id,
+                    has_vote: image.voters.get(&broker).is_some_and(|voter| voter.directory_id == directory_id),
                     applied: image.offset,
                     shown: self.shown(),
                     receiving: self.receiving.get(),

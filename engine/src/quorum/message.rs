@@ -1,5 +1,6 @@
 //! What the metadata cores of nodes send each other.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,8 @@ pub(super) enum Message {
     Ask(Ask),
     /// Its reply to the request of that number, which holds of the image with that offset.
     Reply(u64, i64, ControllerReply),
+    /// To a node that is behind: the voters as of that offset, with their addresses.
+    Voters(i64, BTreeMap<i32, String>),
 }
 variants!(Message {
     1 => Hello(hello),
@@ -50,6 +53,7 @@ variants!(Message {
     9 => Snapshot(part),
     10 => Ask(ask),
     11 => Reply(number, offset, reply),
+    12 => Voters(offset, addresses),
 });
 
 /// A node lives, and has come so far.
@@ -59,6 +63,8 @@ pub(super) struct Beat {
     pub sent: Instant,
     /// The data directory with the node's metadata log.
     pub directory_id: Uuid,
+    /// Whether its newest image names it as a voter: else Raft may not reach it.
+    pub has_vote: bool,
     /// The offset of its newest image.
     pub applied: i64,
     /// That of the one which its clients see.
@@ -68,19 +74,21 @@ pub(super) struct Beat {
     /// Its broker's, if it has one.
     pub heartbeat: Option<Heartbeat>,
 }
-fields!(Beat { sent, directory_id, applied, shown, receiving, heartbeat });
+fields!(Beat { sent, directory_id, has_vote, applied, shown, receiving, heartbeat });
 
 /// The sender is the active controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Word {
     /// In this term.
     pub term: u64,
+    /// The offset of its image.
+    pub committed: i64,
     /// What brokers are to echo.
     pub nonce: u64,
     /// To a broker that is not fenced.
     pub lease: Option<Lease>,
 }
-fields!(Word { term, nonce, lease });
+fields!(Word { term, committed, nonce, lease });
 
 /// What a broker counts its lease from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -207,7 +207,11 @@ impl<'a> Round<'a> {
             Message::Ask(ask) if active.term().is_some() => {
                 desk.on_ask(from, ask, active).into_iter().for_each(|reply| self.peers.answer(from, reply));
             }
-            Message::Ask(_) | Message::Welcome(_) => {}
+            Message::Voters(offset, addresses) if offset > active.image().offset.max(self.member.hints.borrow().0) => {
+                self.member.hints.replace((offset, addresses));
+                self.peers.set_book(self.address_book(active.image()));
+            }
+            Message::Ask(_) | Message::Welcome(_) | Message::Voters(..) => {}
             Message::Word(_) | Message::Reply(..) => unreachable!("these wait for no round"),
         }
         Ok(())
@@ -217,10 +221,15 @@ impl<'a> Round<'a> {
         let image = active.image().clone();
         desk.on_beat(from, beat, &image);
         beat.heartbeat.into_iter().for_each(|heartbeat| active.sessions.on_heartbeat(self.io.now(), &image, heartbeat));
-        if let Some((term, nonce)) = active.term().zip(active.sessions.nonce()) {
+        let term = active.term().filter(|term| Some(*term) == voter.active_term());
+        if let Some((term, nonce)) = term.zip(active.sessions.nonce()) {
             let is_alive = image.incarnation(from.node_id) == Some(from.incarnation) && !image.is_fenced(from.node_id);
             let lease = is_alive.then(|| Lease { sent: beat.sent, unconfirmed: voter.unconfirmed() });
-            self.peers.answer(from, Message::Word(Word { term, nonce, lease }));
+            self.peers.answer(from, Message::Word(Word { term, committed: image.offset, nonce, lease }));
+        } else if beat.applied < image.offset {
+            // F7: the controller may be none of those that it knows.
+            let addresses = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone())).collect();
+            self.peers.answer(from, Message::Voters(image.offset, addresses));
         }
     }
 
@@ -230,21 +239,26 @@ impl<'a> Round<'a> {
             active.apply(entry.index, entry.term, entry.data)?;
         }
         let (image, own) = (active.image().clone(), self.peers.own());
-        voter.follow(&image, founding);
-        if active.term() != voter.active_term() {
+        // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.
+        let term = voter.active_term().filter(|term| *term == active.applied_term() || planted!(RepliesByOthersEntry));
+        if active.term() != term {
             desk.on_new_term();
-            voter.active_term().into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
+            term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
         }
-        self.member.is_active.set(voter.active_term().is_some());
-        for (to, mut reply) in active.set_term(voter.active_term()) {
+        self.member.is_active.set(term.is_some());
+        for (to, mut reply) in active.set_term(term) {
             if let (ControllerReply::DescribeQuorum(Ok(state)), Some(term)) = (&mut reply, active.term()) {
                 *state = Some(desk.describe(&image, own.node_id, term));
             }
             desk.hold(to, image.offset, reply);
         }
+        voter.follow(&image, founding);
         self.member.set_receiving(active.receiving());
         if image.offset > self.member.image().offset {
             let was_registered = self.member.is_registered();
+            if image.offset >= self.member.hints.borrow().0 {
+                self.member.hints.take();
+            }
             self.peers.set_book(self.address_book(&image));
             self.member.set_image(image, active.take_delta());
             if self.member.is_registered() && !was_registered {
@@ -258,13 +272,16 @@ impl<'a> Round<'a> {
     fn announce(&self, Parts { active, desk, announced, .. }: &mut Parts) {
         let nonce = active.sessions.nonce();
         if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
-            desk.senders().for_each(|to| self.peers.answer(to, Message::Word(Word { term, nonce, lease: None })));
+            desk.senders().for_each(|to| {
+                self.peers
+                    .answer(to, Message::Word(Word { term, committed: active.image().offset, nonce, lease: None }))
+            });
         }
     }
 
     fn tell_others(&self, Parts { voter, active, desk, .. }: &mut Parts) {
         active.turned_away.drain(..).for_each(|(to, why)| self.peers.answer(to, Message::NotRegistered(why)));
-        let metadata = active.term().map(|_| desk.feed(active, voter.log())).unwrap_or_default();
+        let metadata = if voter.leads_with(active.image()) { desk.feed(active, voter.log()) } else { Vec::new() };
         metadata
             .into_iter()
             .chain(desk.release(active.image()))
@@ -278,8 +295,11 @@ impl<'a> Round<'a> {
         let of_voters = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone()));
         let brokers = image.brokers.values().filter(|broker| is_voter || image.voters.contains_key(&broker.id));
         let of_brokers = brokers.filter_map(|broker| Some((broker.id, broker.cluster_address()?)));
+        let of_hints = self.member.hints.borrow().1.clone();
         let mut book: AddressBook = BTreeMap::new();
-        for (id, address) in of_flags.chain(of_voters).chain(of_brokers).filter(|(_, address)| !address.is_empty()) {
+        for (id, address) in
+            of_flags.chain(of_voters).chain(of_brokers).chain(of_hints).filter(|(_, address)| !address.is_empty())
+        {
             let known = book.entry(id).or_default();
             if !known.contains(&address) {
                 known.push(address);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
-use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
 use super::active::Active;
 use super::founding::Founding;
@@ -134,11 +134,20 @@ impl Voter {
         }
         self.voters = wanted.keys().copied().collect();
         self.nodes.extend(wanted);
+        if !self.has_vote() && self.node.raft.state != StateRole::Follower {
+            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
+        }
     }
 
     /// Whether it is among those that vote.
     pub(super) fn has_vote(&self) -> bool {
         self.voters.contains(&self.node.raft.id)
+    }
+
+    /// Whether it leads, and its log has all of that image.
+    pub(super) fn leads_with(&self, image: &MetadataImage) -> bool {
+        let Some(last) = self.node.store().last_index().ok() else { return false };
+        self.node.raft.state == StateRole::Leader && image.offset <= self.node.raft.raft_log.committed.min(last) as i64
     }
 
     /// For how long it has not heard from a majority, as the leader.
@@ -173,9 +182,6 @@ impl Voter {
     /// Lets its time pass. After a pause that is one tick: it has not listened meanwhile.
     pub(super) fn tick(&mut self) {
         let now = self.io.now();
-        if !self.has_vote() && self.node.raft.state != StateRole::Follower {
-            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
-        }
         // One that is alone has nobody to wait for.
         let is_due = self.campaigns.pop_if(|at| *at <= now).is_some() || self.voters.len() == 1;
         if is_due && self.has_vote() && self.node.raft.leader_id == INVALID_ID {
@@ -198,7 +204,7 @@ impl Voter {
     pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) -> io::Result<()> {
         let raft = &self.node.raft;
         // It may have got its vote by an entry that this one lacks.
-        if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id {
+        if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id || message.term == 0 {
             return Ok(());
         }
         let last_index = raft.raft_log.last_index();
@@ -226,7 +232,8 @@ impl Voter {
                 self.restoring = Some(image.clone());
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == raft.term => {
-                self.answered.insert(message.from, self.io.now());
+                // After a pause it may have waited since the tick that was missed.
+                self.answered.insert(message.from, self.io.now().min(self.next_tick));
             }
             _ => {}
         }

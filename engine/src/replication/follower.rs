@@ -47,6 +47,14 @@ impl Follower {
             self.matched = Some(0);
             return Step::Cut(*high_watermark);
         }
+        // Only an unclean leader can end before what a leader has compacted.
+        if append.is_empty() && self.matched.is_none() && append.from < log.bounds.holes {
+            return Step::Empty(append.log_start);
+        }
+        if append.first_batch < append.from && log.start == log.end && log.end <= append.from {
+            // A batch is taken whole, and the start moves into it afterwards.
+            return if log.end == append.first_batch { take(append, log) } else { Step::Empty(append.first_batch) };
+        }
         if let Some(step) = self.refuse_start(append, *high_watermark, log) {
             return step;
         }
@@ -65,11 +73,7 @@ impl Follower {
             return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Cut(same_to) };
         }
         if same_to < append.to {
-            return match inherited(append, log) {
-                None => Step::Empty(append.log_start),
-                Some(bounds) if bounds != log.bounds => Step::Inherit(bounds),
-                Some(_) => Step::Take(same_to),
-            };
+            return take(append, log);
         }
         let matched = self.matched.map_or(append.to, |matched| matched.max(append.to));
         self.matched = Some(matched);
@@ -112,6 +116,14 @@ impl Follower {
         let matched = if planted!(AckUnmatched) && self.leader >= 0 { log.end } else { self.matched? };
         let end = if planted!(AckBeforeDurable) { matched } else { matched.min(log.durable_end) };
         (self.told.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
+    }
+}
+
+fn take(append: &Append, log: LogView<'_>) -> Step {
+    match inherited(append, log) {
+        None => Step::Empty(append.log_start),
+        Some(bounds) if bounds != log.bounds => Step::Inherit(bounds),
+        Some(_) => Step::Take(log.end),
     }
 }
 

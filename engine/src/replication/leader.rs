@@ -220,7 +220,10 @@ impl Leader {
     ) -> Option<Range<i64>> {
         let follower = self.followers.iter().find(|follower| follower.process.broker == broker)?;
         let next = follower.next.max(log.start);
-        (follower.has_news(high_watermark, log) && now >= follower.rests_until).then(|| next..log.end_of_epoch_at(next))
+        let offsets = (follower.has_news(high_watermark, log) && now >= follower.rests_until)
+            .then(|| next..log.end_of_epoch_at(next));
+        // Damage may have taken a log's first records, and with them their epoch.
+        offsets.filter(|offsets| !offsets.is_empty() || next == log.end)
     }
 
     pub(super) fn send(&mut self, broker: i32, offsets: Range<i64>, committed: Committed, log: LogView<'_>) -> Append {
@@ -237,6 +240,7 @@ impl Leader {
             epoch_before: log.epoch_at(offsets.start - 1),
             epoch: log.epoch_at(offsets.start),
             from: offsets.start,
+            first_batch: offsets.start,
             to: offsets.end,
             high_watermark: committed.high_watermark,
             log_start: log.start,

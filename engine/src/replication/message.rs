@@ -33,6 +33,8 @@ pub struct Append {
     pub epoch: i32,
     /// The first offset. If there are none, the leader's log ended here.
     pub from: i64,
+    /// Where its first batch begins: before `from` if a log has been made to begin within that batch.
+    pub first_batch: i64,
     /// One past the last offset.
     pub to: i64,
     /// All below is committed.
@@ -49,6 +51,7 @@ fields!(Append {
     epoch_before,
     epoch,
     from,
+    first_batch,
     to,
     high_watermark,
     log_start,

@@ -349,13 +349,12 @@ impl Replica {
     /// Whether it has no seat, and none can be on its way: then it may give up what it has. A leader only asks for who has answered in
     /// its epoch.
     pub fn may_give_up_log(&self) -> bool {
-        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing())
-            && self.seatless_in == Some(self.epoch)
+        self.is_unknown_to_leaders() && self.seatless_in == Some(self.epoch)
     }
 
-    /// Whether the newest image gives it a seat.
-    pub fn has_seat(&self) -> bool {
-        self.seatless_in.is_none()
+    /// Whether the newest image gives it no seat, and it has promised nothing in the newest epoch.
+    pub fn is_unknown_to_leaders(&self) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing()) && self.seatless_in.is_some()
     }
 
     /// Its log was emptied.

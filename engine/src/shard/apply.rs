@@ -54,6 +54,10 @@ impl Shard {
                 }
                 Err(error) => self.failure.set(format!("a change of topics failed on disk: {error}")),
             }
+            // Meanwhile somebody may have made one by the image before.
+            if self.cluster.is_some() && delta.has_brokers {
+                self.retarget_links(&image);
+            }
             *self.image.borrow_mut() = image;
             self.applies.is_busy.set(false);
             self.applies.bell.ring();

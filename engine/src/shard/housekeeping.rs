@@ -686,8 +686,9 @@ impl Shard {
         }
         let busy = self.watched.busy();
         for log in &busy {
-            // Somebody may be removing its old files.
-            let is_free = self.drained.until(|| (!log.borrow().is_draining()).then_some(()));
+            // Somebody may be removing its old files, or cutting it, which puts a part of it into the journal again.
+            let is_free =
+                self.drained.until(|| (!log.borrow().is_draining() && !log.borrow().is_being_cut()).then_some(()));
             futures_lite::future::or(is_free, async { drop(self.failure.wait().await) }).await;
         }
         self.drain_all(busy).await?;

@@ -48,6 +48,9 @@ struct Cluster {
 
 impl Cluster {
     fn new(seed: u64, nodes: usize, faults: Faults) -> Cluster {
+        if let Ok(filter) = std::env::var("CORELOG_LOG") {
+            tracing_subscriber::fmt().with_env_filter(filter).without_time().with_target(false).try_init().ok();
+        }
         let world = World::new(seed, faults);
         let node = |_| Node {
             machine: world.add_node(),
@@ -207,8 +210,11 @@ impl Cluster {
     fn wait_for(&self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
         let began = self.world.now();
         while !has_come(self) {
-            let state =
-                |node: &Node| (node.member.image().offset, node.member.image().brokers.clone(), node.error.clone());
+            let state = |node: &Node| {
+                let (image, error) = (node.member.image(), node.error.borrow().clone());
+                let fenced: Vec<_> = image.brokers.keys().filter(|id| image.is_fenced(**id)).collect();
+                format!("at {}, voters {:?}, fenced {fenced:?}, {error:?}", image.offset, image.voters.keys())
+            };
             assert!(
                 self.world.now().since(began) < most,
                 "in vain for {what}: {:?}",
@@ -268,9 +274,8 @@ fn live_and_count(seed: u64) -> (usize, u64) {
             5 if any != id => cluster.world.cut(machine, cluster.nodes[any].machine),
             6..=8 => cluster.world.heal(),
             9..=14 if is_running && changes_voters => {
-                // Who has applied nothing finds the cluster by a listed voter alone.
                 let whose = chance.below(count as u64) as usize;
-                cluster.change_of_vote(id, whose).filter(|_| whose > 0).map(|request| cluster.send(id, request));
+                cluster.change_of_vote(id, whose).map(|request| cluster.send(id, request));
             }
             _ => {}
         }
@@ -437,6 +442,7 @@ fn a_lost_disk_of_a_voter_is_replaced() {
         cluster.world.crash(cluster.nodes[2].machine, CrashKind::Kill);
         cluster.nodes[2].directory = "/blank".to_owned();
         cluster.start(2);
+        cluster.run_for(ms(3_000));
         cluster.wait_for("its return as a broker", ms(5_000), Cluster::is_whole);
         assert_eq!([cluster.change_vote(2, 2), cluster.change_vote(2, 2)], [Ok(()), Ok(())]);
         cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);

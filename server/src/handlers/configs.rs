@@ -251,12 +251,12 @@ pub fn list_resources(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         return call.answer(&ListConfigResourcesResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
-    let node_id = broker.node_id().to_string();
+    let brokers: Vec<String> = Broker::reachable(&image).map(|(known, _)| known.id.to_string()).collect();
     let mut config_resources = Vec::new();
     for resource_type in wanted {
         let names: Vec<&str> = match resource_type {
             2 => image.names.keys().map(String::as_str).collect(),
-            4 | 8 => vec![&node_id],
+            4 | 8 => brokers.iter().map(String::as_str).collect(),
             kind => {
                 let set = image.resource_configs.keys().filter(|(other, _)| *other as i8 == kind);
                 set.map(|(_, name)| name.as_str()).collect()

@@ -167,7 +167,10 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
         for topic in &dir.topics {
             for partition in &topic.partitions {
                 pace.spend(1).await;
-                let found = known.and_then(|to| Ok((route::find(broker, &image, &topic.name, *partition)?, to)));
+                let found = known.and_then(|to| {
+                    let (id, state) = route::find_anywhere(&image, &topic.name, *partition)?;
+                    state.replicas.contains(&broker.node_id()).then_some((id, to)).ok_or(ErrorCode::ReplicaNotAvailable)
+                });
                 if let Ok((id, to)) = found {
                     fan.add(id, results.len(), (id, to));
                 }

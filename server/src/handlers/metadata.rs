@@ -87,6 +87,16 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
             _ => OPERATIONS_NOT_ASKED,
         };
     }
+    // Others may lead by now: its clients are to ask another broker.
+    if broker.core.is_isolated() {
+        for partition in topics
+            .iter_mut()
+            .flat_map(|topic| &mut topic.partitions)
+            .filter(|it| it.replica_nodes != [broker.node_id()])
+        {
+            (partition.error_code, partition.leader_id) = (ErrorCode::LeaderNotAvailable.code(), NO_LEADER);
+        }
+    }
     let brokers = Broker::reachable(&image).map(|(broker, endpoint)| MetadataResponseBroker {
         node_id: broker.id,
         host: Str::Borrowed(&endpoint.host),

@@ -47,6 +47,20 @@ pub fn find(broker: &Broker, image: &MetadataImage, topic: &str, partition: i32)
     find_partition(broker, find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
+/// A partition of the topic of that name, whoever leads it, and its state.
+///
+/// # Errors
+/// UNKNOWN_TOPIC_OR_PARTITION.
+pub fn find_anywhere<'i>(
+    image: &'i MetadataImage,
+    topic: &str,
+    partition: i32,
+) -> Result<(PartitionId, &'i PartitionState), ErrorCode> {
+    let topic = find_topic(image, topic, Uuid::ZERO)?;
+    let state = partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok((PartitionId { topic_id: topic.id, partition }, state))
+}
+
 /// Parts of a request on their way to the shards that own their partitions.
 pub struct Fan<'b, T> {
     broker: &'b Broker,

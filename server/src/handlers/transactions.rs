@@ -232,11 +232,12 @@ async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) ->
     if let Err(error) = node::coordinators::make_topic(&broker.core, Kind::Group).await? {
         return Ok(error);
     }
-    let id = match node::coordinators::partition(&broker.core, Kind::Group, &request.group_id) {
-        Ok(id) => id,
-        Err(error) => return Ok(error),
+    // The group's coordinator may be on any broker.
+    let Some(count) = broker.image().topic(Kind::Group.topic()).map(|topic| topic.partitions.len()) else {
+        return Ok(ErrorCode::CoordinatorNotAvailable);
     };
-    let partitions = [(Kind::Group.topic().to_owned(), [id.partition].into())].into();
+    let partitions =
+        [(Kind::Group.topic().to_owned(), [coordinator::partition_of(&request.group_id, count)].into())].into();
     let add = TransactionRequest::AddPartitions {
         transactional_id: request.transactional_id.to_string(),
         producer: Producer { id: request.producer_id, epoch: request.producer_epoch },
@@ -411,7 +412,7 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
         for topic in &asked.topics {
             for index in &topic.partition_indexes {
                 pace.spend(1).await;
-                let found = allowed.and_then(|()| route::find(broker, &image, &topic.name, *index));
+                let found = allowed.and_then(|()| route::find_anywhere(&image, &topic.name, *index).map(|(id, _)| id));
                 if let Ok(id) = found {
                     fan.add(id, results.len(), MarkerPart { id, marker, bumped: false });
                 }

@@ -9,15 +9,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corelog::broker::{BrokerConfig, Shared};
+use corelog::broker::{BrokerConfig, LISTENER, Shared};
 use corelog::run;
 use engine::accounts::{Accounts, Class as Memory};
 use engine::io::sim::{Faults, NodeId, World};
 use engine::limits::{
     CHECKPOINT_RESERVE_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS, log_descriptors,
 };
+use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
-use engine::node::{NodeConfig, node_mailboxes};
+use engine::node::{ClusterConfig, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 
 use watch::Watch;
@@ -77,6 +78,29 @@ impl Cluster {
         world.watch(watch::LOOK, move |now| watches.iter().for_each(|watch| watch.look(now)));
         Cluster { brokers, clients: world.add_node() }
     }
+
+    pub(crate) fn brokers(&self) -> &[Broker] {
+        &self.brokers
+    }
+
+    /// From their next lives on the brokers are one cluster, which the first so many found.
+    pub(crate) fn tie_together(&self, controllers: usize) {
+        let for_nodes = |broker: &Broker| SocketAddr::new(broker.address.ip(), PORT + 1);
+        let listed = self.brokers[..controllers].iter().map(|broker| (broker.node_id, for_nodes(broker).to_string()));
+        for broker in &self.brokers {
+            let endpoint = |listener: &str, port| Endpoint {
+                listener: listener.to_owned(),
+                host: broker.address.ip().to_string(),
+                port,
+            };
+            let endpoints = vec![endpoint(LISTENER, PORT), endpoint(CLUSTER_LISTENER, PORT + 1)];
+            broker.cluster.replace(Some(ClusterConfig {
+                controllers: listed.clone().collect(),
+                listen: for_nodes(broker),
+                endpoints,
+            }));
+        }
+    }
 }
 
 impl Deref for Cluster {
@@ -95,6 +119,7 @@ pub(crate) struct Broker {
     node_id: i32,
     pub(crate) address: SocketAddr,
     layout: RefCell<Layout>,
+    cluster: RefCell<Option<ClusterConfig>>,
     /// Of the life that began last.
     shards: Cell<usize>,
     /// Of that life too, in another order in each.
@@ -116,6 +141,7 @@ impl Broker {
             node_id,
             address: SocketAddr::new(world.address(broker), PORT),
             layout: RefCell::new(layout),
+            cluster: RefCell::default(),
             shards: Cell::new(1),
             data_dirs: RefCell::new(DATA_DIRS.map(PathBuf::from).to_vec()),
             ready,
@@ -170,7 +196,7 @@ impl Broker {
             snapshot_after_bytes: layout.snapshot_after_bytes,
             descriptors: layout.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,
-            cluster: None,
+            cluster: self.cluster.borrow().clone(),
         };
         let mut mailboxes: Vec<_> = node_mailboxes(&node).into_iter().map(Some).collect();
         let config = Arc::new(BrokerConfig {
@@ -217,6 +243,16 @@ impl Broker {
             Some(number) => self.world.fill_disk_at(self.broker, &data_dirs[number % data_dirs.len()], spare),
             None => self.world.fill_disk(self.broker, spare),
         }
+    }
+
+    /// The disks have room again.
+    pub(crate) fn give_room(&self) {
+        self.world.set_disk_capacity(self.broker, DISK_BYTES);
+    }
+
+    /// The next lives have a blank disk, and no other.
+    pub(crate) fn lose_disk(&self) {
+        self.data_dirs.replace(vec![DATA_DIRS[1].into()]);
     }
 
     /// Shards of the life that began last.

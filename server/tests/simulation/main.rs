@@ -14,6 +14,8 @@
 //! Uneven ones (`uneven.rs`) have idle beside hot partitions, bursts, hours of silence and clients that are a nuisance,
 //! and ask that others are answered soon.
 //!
+//! Clusters have workloads of their own (`replicated.rs`).
+//!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first and 100 of the second; `SEEDS=5000` more of
 //! them, from `SEED` on (0), on `THREADS` (2). `SEED=123 cargo test -p corelog --test simulation NAME` replays one of
 //! the workload with the test of that name, `CORELOG_LOG=info` with what its broker says.
@@ -38,6 +40,7 @@ mod planted;
 mod producer;
 mod readers;
 mod reconciling;
+mod replicated;
 mod report;
 mod seed;
 mod shared;
@@ -66,6 +69,23 @@ const COORDINATORS: Kind = Kind {
     test: "coordinators_keep_their_word",
     live: coordinators::live,
     least_acknowledged: coordinators::LEAST_ACKNOWLEDGED,
+    damages: false,
+};
+
+/// A cluster of three.
+const THREE: Kind = Kind {
+    test: "three_brokers_keep_what_they_acknowledge",
+    live: replicated::live_of_three,
+    least_acknowledged: replicated::LEAST_ACKNOWLEDGED,
+    damages: false,
+};
+/// One of five.
+const FIVE: Kind = Kind { test: "five_brokers_keep_what_they_acknowledge", live: replicated::live_of_five, ..THREE };
+/// Transactions and offsets on three.
+const MOVING_COORDINATORS: Kind = Kind {
+    test: "three_brokers_keep_transactions_and_offsets",
+    live: replicated::live_of_coordinators,
+    least_acknowledged: replicated::LEAST_IN_TRANSACTIONS,
     damages: false,
 };
 
@@ -127,7 +147,23 @@ fn coordinators_keep_their_word() {
 }
 
 #[test]
+fn three_brokers_keep_what_they_acknowledge() {
+    keeps_its_promises(THREE, 24);
+}
+
+#[test]
+fn five_brokers_keep_what_they_acknowledge() {
+    keeps_its_promises(FIVE, 6);
+}
+
+#[test]
+fn three_brokers_keep_transactions_and_offsets() {
+    keeps_its_promises(MOVING_COORDINATORS, 12);
+}
+
+#[test]
 fn a_seed_is_one_history() {
+    assert_eq!(replicated::live_of_three(7).trace, replicated::live_of_three(7).trace, "seed 7 of a cluster");
     for seed in [7, 8] {
         assert_eq!(seed::live(seed).trace, seed::live(seed).trace, "seed {seed}");
         assert_eq!(coordinators::live(seed).trace, coordinators::live(seed).trace, "seed {seed} of coordinators");

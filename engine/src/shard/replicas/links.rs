@@ -24,6 +24,7 @@ use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Broker;
 use crate::metadata::partitions::NO_LEADER;
 use crate::protocol::Uuid;
+use crate::replication::Process;
 use crate::replication::message::{Answer, Message};
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
@@ -181,6 +182,20 @@ impl Shard {
             }
             target.is_some()
         });
+    }
+
+    /// See [`crate::node::Core::is_isolated`].
+    pub(crate) fn is_isolated(&self) -> bool {
+        let (cluster, now) = (self.cluster(), self.io.now());
+        let (contacts, links) = (cluster.presence.contacts.borrow(), cluster.links.borrow());
+        let is_heard = |link: &Rc<Link>| {
+            let process = |target: &Target| Process { broker: link.broker, incarnation: target.incarnation };
+            link.target.borrow().as_ref().is_some_and(|target| contacts.hears(now, process(target)))
+        };
+        !contacts.has_controller(now)
+            && !links.is_empty()
+            && !links.values().any(is_heard)
+            && cluster.upstreams.borrow().is_empty()
     }
 
     /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.

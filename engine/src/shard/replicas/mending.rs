@@ -13,7 +13,6 @@ use crate::io::fault::DiskFault;
 use crate::log::drain::SharedLog;
 use crate::log::{CompactionBounds, PartitionId, truncation};
 use crate::metadata::MetadataDelta;
-use crate::protocol::ErrorCode;
 use crate::shard::Shard;
 
 /// A log that could not be mended is left alone for so long.
@@ -62,9 +61,7 @@ impl Shard {
                     self.have_checkpointed(log).await
                 }
                 Ok(_) => Ok(()),
-                Err(ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage) if may_give_up => {
-                    self.empty(log, or_anew).await
-                }
+                Err(_) if may_give_up && !self.is_over() => self.empty(log, or_anew).await,
                 Err(error) => Err(io::Error::other(error.name())),
             },
             Mending::Empty(start) => self.empty(log, start).await,

@@ -13,6 +13,7 @@ use super::view;
 use crate::io::{BYTES_PER_COST, Pace};
 use crate::log::PartitionId;
 use crate::log::reader::{self, Found};
+use crate::record::batch::batches;
 use crate::replication::Process;
 use crate::replication::message::{Answer, Append, Message};
 use crate::shard::Shard;
@@ -99,7 +100,11 @@ impl Shard {
         let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
         let end = if offsets.is_empty() { offsets.end } else { log.end_of_copy(offsets.clone(), &chunks)? };
         let replica = &mut partition.replicated.as_mut().expect("it leads").replica;
-        appends.push((id, (replica.send(link.broker, offsets.start..end, view(&log)), chunks)));
+        let first =
+            chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
+        let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
+        let append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
+        appends.push((id, (append, chunks)));
         self.io.stats().replication.sent_bytes.add(bytes as u64);
         Some(bytes)
     }

@@ -1,0 +1,213 @@
+//! Transactions over partitions of several brokers, and committed offsets, while their coordinators move.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::add_partitions_to_txn::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnTopic,
+};
+use engine::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
+use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use engine::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
+};
+use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse};
+use engine::protocol::messages::produce::ProduceResponse;
+
+use super::known::{Known, Record, Topic};
+use super::load::{Clients, PARTITIONS, batch_of, produce_request};
+use super::router::Router;
+use crate::clients::error;
+use crate::connection::Lost;
+
+/// Records of a transaction in each partition.
+const RECORDS: usize = 3;
+/// A step is tried so often before the transaction is left to the producer's next epoch.
+const TRIES: usize = 8;
+
+struct Writer {
+    router: Router,
+    id: String,
+    /// Whether each transaction has an epoch of its own (KIP-890).
+    bumps_epoch: bool,
+    coordinator: i32,
+    producer: (i64, i16),
+    sequence: i32,
+}
+
+/// One of even number speaks as today's clients, the others as older ones.
+pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) {
+    let mut writer = Writer {
+        router,
+        id: format!("writer-{number}"),
+        bumps_epoch: number % 2 == 0,
+        coordinator: 0,
+        producer: (-1, -1),
+        sequence: 0,
+    };
+    let mut transactions = (number << 32)..;
+    loop {
+        while writer.begin_anew().await.is_err() {
+            writer.router.back_off().await;
+        }
+        loop {
+            if clients.stopping.get() {
+                return;
+            }
+            if writer.write(&clients, transactions.next().expect("there are enough")).await.is_err() {
+                break;
+            }
+            clients.pause(&mut writer.router).await;
+        }
+    }
+}
+
+impl Writer {
+    async fn begin_anew(&mut self) -> Result<(), Lost> {
+        self.coordinator = self.router.coordinator(1, &self.id).await?;
+        let request = InitProducerIdRequest {
+            transactional_id: Some(self.id.clone().into()),
+            transaction_timeout_ms: 20_000,
+            producer_id: -1,
+            producer_epoch: -1,
+        };
+        let told: InitProducerIdResponse = self.router.ask(self.coordinator, request, 4).await?.message();
+        (self.producer, self.sequence) = ((told.producer_id, told.producer_epoch), 0);
+        (told.error_code == 0).then_some(()).ok_or(Lost)
+    }
+
+    async fn write(&mut self, clients: &Clients, number: u64) -> Result<(), Lost> {
+        clients.known.borrow_mut().transactions.insert(number, Some(false));
+        if !self.bumps_epoch {
+            self.until_done(async |it| it.add_partitions().await).await?;
+        }
+        for index in 0..PARTITIONS {
+            self.until_done(async |it| it.produce(index, number).await).await?;
+        }
+        self.sequence += RECORDS as i32;
+        let committed = !self.router.chance.one_in(4);
+        clients.known.borrow_mut().transactions.insert(number, Some(false).filter(|_| !committed));
+        self.until_done(async |it| it.end(committed).await).await?;
+        let mut known = clients.known.borrow_mut();
+        known.transactions.insert(number, Some(committed));
+        known.acknowledged += RECORDS as u64 * PARTITIONS as u64;
+        Ok(())
+    }
+
+    async fn until_done(
+        &mut self,
+        mut step: impl AsyncFnMut(&mut Writer) -> Result<ErrorCode, Lost>,
+    ) -> Result<(), Lost> {
+        for _ in 0..TRIES {
+            match step(self).await {
+                Ok(ErrorCode::None) => return Ok(()),
+                Ok(told) if told.retriable() || told == ErrorCode::ConcurrentTransactions => {}
+                // With an older client's one epoch a request that is sent again after no answer could come in the next transaction.
+                Err(Lost) if self.bumps_epoch => {}
+                _ => break,
+            }
+            self.router.back_off().await;
+            self.coordinator = self.router.coordinator(1, &self.id).await.unwrap_or(self.coordinator);
+        }
+        Err(Lost)
+    }
+
+    async fn add_partitions(&mut self) -> Result<ErrorCode, Lost> {
+        let request = AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id: self.id.clone().into(),
+            v3_and_below_producer_id: self.producer.0,
+            v3_and_below_producer_epoch: self.producer.1,
+            v3_and_below_topics: vec![AddPartitionsToTxnTopic {
+                name: Topic::Atomic.name().into(),
+                partitions: (0..PARTITIONS).collect(),
+            }],
+            ..Default::default()
+        };
+        let answer = self.router.ask(self.coordinator, request, 3).await?;
+        let response: AddPartitionsToTxnResponse<'_> = answer.message();
+        Ok(error(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code))
+    }
+
+    async fn produce(&mut self, index: i32, number: u64) -> Result<ErrorCode, Lost> {
+        let place = (Topic::Atomic, index);
+        let batch = batch_of(
+            &self.router.io,
+            &[(0, Some(number)); RECORDS],
+            (self.producer.0, self.producer.1, self.sequence),
+            true,
+        );
+        let mut request = produce_request(place, batch);
+        request.transactional_id = Some(self.id.clone().into());
+        let answer =
+            self.router.ask(self.router.of(place)?.leader, request, if self.bumps_epoch { 12 } else { 11 }).await?;
+        Ok(error(answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
+    }
+
+    async fn end(&mut self, committed: bool) -> Result<ErrorCode, Lost> {
+        let (producer_id, producer_epoch) = self.producer;
+        let request =
+            EndTxnRequest { transactional_id: self.id.clone().into(), producer_id, producer_epoch, committed };
+        let told: EndTxnResponse =
+            self.router.ask(self.coordinator, request, if self.bumps_epoch { 5 } else { 4 }).await?.message();
+        if self.bumps_epoch && told.error_code == 0 {
+            (self.producer, self.sequence) = ((told.producer_id, told.producer_epoch), 0);
+        }
+        Ok(error(told.error_code))
+    }
+}
+
+/// Judges what readers of committed records are shown of each partition, in peace.
+pub(super) fn judge(known: &Known, partitions: &[Vec<(i64, Record)>]) {
+    let mut counts: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+    for (index, found) in partitions.iter().enumerate() {
+        for number in found.iter().filter_map(|(_, (_, value))| *value) {
+            counts.entry(number).or_insert_with(|| vec![0; partitions.len()])[index] += 1;
+        }
+    }
+    for (number, is_committed) in &known.transactions {
+        let count = counts.remove(number);
+        assert!(count.iter().flatten().all(|count| *count == RECORDS), "transaction {number:x} is torn: {count:?}");
+        assert!(is_committed.is_none_or(|is| is == count.is_some()), "transaction {number:x} is not as it has ended");
+    }
+    assert!(counts.is_empty(), "nobody has written {counts:?}");
+}
+
+/// Commits greater and greater offsets. What was acknowledged is what a coordinator shows next, or one that had no answer.
+pub(super) async fn commit_offsets(clients: Rc<Clients>, mut router: Router) {
+    let mut possible = vec![-1];
+    for offset in 0.. {
+        let was_stopping = clients.stopping.get();
+        match commit_and_look(&mut router, offset, &mut possible).await {
+            Ok(()) if was_stopping => return,
+            Ok(()) => clients.pause(&mut router).await,
+            Err(Lost) => router.back_off().await,
+        }
+    }
+}
+
+/// The first of `possible` was acknowledged last; the others may come at any time.
+async fn commit_and_look(router: &mut Router, committed_offset: i64, possible: &mut Vec<i64>) -> Result<(), Lost> {
+    let (coordinator, name) = (router.coordinator(0, "group").await?, Topic::Atomic.name());
+    let topics = Some(vec![OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] }]);
+    let answer = router
+        .ask(coordinator, OffsetFetchRequest { group_id: "group".into(), topics, ..Default::default() }, 7)
+        .await?;
+    let response: OffsetFetchResponse<'_> = answer.message();
+    let shown = response
+        .topics
+        .first()
+        .map(|topic| &topic.partitions[0])
+        .filter(|it| (response.error_code, it.error_code) == (0, 0));
+    let shown = shown.ok_or(Lost)?.committed_offset;
+    assert!(possible.contains(&shown), "the group has the offset {shown}, and none of {possible:?}");
+    let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
+    let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions, ..Default::default() }];
+    possible.push(committed_offset);
+    let answer = router
+        .ask(coordinator, OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() }, 8)
+        .await?;
+    (answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code == 0).then_some(()).ok_or(Lost)?;
+    possible.swap_remove(0);
+    Ok(())
+}

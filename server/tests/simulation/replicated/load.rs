@@ -1,0 +1,434 @@
+//! Producers, consumers and an admin of a cluster.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use engine::io::{Class, Io};
+use engine::protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
+};
+use engine::protocol::messages::create_topics::{
+    CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, CreateTopicsResponse,
+};
+use engine::protocol::messages::delete_records::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
+};
+use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
+use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
+use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use engine::protocol::messages::list_offsets::{
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
+use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use engine::protocol::{ErrorCode, Records};
+use engine::record::{BatchBuilder, Scratch, batches};
+
+use super::known::{Known, Place, Record, Topic};
+use super::router::Router;
+use super::{atomic, ms};
+use crate::chance::Chance;
+use crate::clients::error;
+use crate::connection::Lost;
+
+/// Partitions of each topic.
+pub(super) const PARTITIONS: i32 = 2;
+/// The topic that is deleted and made again.
+const CHURN: &str = "churn";
+
+/// What the clients share.
+pub(super) struct Clients {
+    seed: u64,
+    addresses: Vec<SocketAddr>,
+    topics: Vec<Topic>,
+    /// The fewest replicas that a partition is given, and the most.
+    pub factors: (u64, u64),
+    min_insync: u64,
+    pause_ms: u64,
+    pub known: RefCell<Known>,
+    pub stopping: Cell<bool>,
+    pub running: Cell<usize>,
+}
+
+impl Clients {
+    pub(super) fn new(
+        seed: u64,
+        addresses: Vec<SocketAddr>,
+        has_coordinators: bool,
+        chance: &mut Chance,
+    ) -> Rc<Clients> {
+        Rc::new(Clients {
+            seed,
+            addresses,
+            topics: if has_coordinators { vec![Topic::Atomic] } else { vec![Topic::Kept, Topic::Keyed, Topic::Short] },
+            factors: *chance.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]),
+            min_insync: chance.between(1, 2),
+            pause_ms: *chance.pick(&[100, 400]),
+            known: RefCell::default(),
+            stopping: Cell::new(false),
+            running: Cell::new(0),
+        })
+    }
+
+    pub(super) fn router(&self, io: Io, name: u64) -> Router {
+        Router::new(io.clone(), self.addresses.clone(), Chance::new(self.seed ^ io.now().0, name))
+    }
+
+    fn places(&self) -> Vec<Place> {
+        self.topics.iter().flat_map(|topic| (0..PARTITIONS).map(|index| (*topic, index))).collect()
+    }
+
+    /// Makes the topics, then starts all clients.
+    pub(super) async fn start(self: Rc<Clients>, io: Io) {
+        let mut router = self.router(io.clone(), 0);
+        for topic in &self.topics {
+            while self.create(&mut router, topic.name()).await.is_err() {
+                router.back_off().await;
+            }
+        }
+        self.run(&io, administrate);
+        for place in self.places().into_iter().filter(|place| place.0 != Topic::Atomic) {
+            let producers = if place.0 == Topic::Kept { 2 } else { 1 };
+            (0..producers)
+                .for_each(|number| self.run(&io, move |clients, router| produce(clients, router, place, number)));
+            self.run(&io, move |clients, router| consume(clients, router, place));
+        }
+        if self.topics.contains(&Topic::Atomic) {
+            (0..2).for_each(|number| self.run(&io, move |clients, router| atomic::transact(clients, router, number)));
+            self.run(&io, atomic::commit_offsets);
+        }
+    }
+
+    fn run<F: Future<Output = ()> + 'static>(self: &Rc<Clients>, io: &Io, make: impl FnOnce(Rc<Clients>, Router) -> F) {
+        self.running.update(|running| running + 1);
+        let (clients, client) = (self.clone(), make(self.clone(), self.router(io.clone(), self.running.get() as u64)));
+        io.spawn(Class::Foreground, async move {
+            client.await;
+            clients.running.update(|running| running - 1);
+        });
+    }
+
+    pub(super) async fn pause(&self, router: &mut Router) {
+        router.io.sleep(ms(router.chance.below(self.pause_ms))).await;
+    }
+
+    async fn create(&self, router: &mut Router, name: &str) -> Result<(), Lost> {
+        let own: &[(&str, &str)] = match name {
+            "keyed" => {
+                &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "200")]
+            }
+            "short" => &[("retention.bytes", "8000")],
+            _ => &[],
+        };
+        let min_insync = self.min_insync.to_string();
+        let all = [
+            ("min.insync.replicas", &*min_insync),
+            ("segment.ms", "500"),
+            ("message.timestamp.after.max.ms", "999999999999"),
+        ];
+        let config = |(name, value): &(&'static str, &str)| CreatableTopicConfig {
+            name: (*name).into(),
+            value: Some(value.to_string().into()),
+        };
+        let topic = CreatableTopic {
+            name: name.into(),
+            num_partitions: PARTITIONS,
+            replication_factor: self.factors.1 as i16,
+            configs: own.iter().chain(&all).map(config).collect(),
+            ..Default::default()
+        };
+        let answer = router
+            .ask_any(CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }, 7)
+            .await?;
+        let told = error(answer.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
+        matches!(told, ErrorCode::None | ErrorCode::TopicAlreadyExists).then_some(()).ok_or(Lost)
+    }
+}
+
+/// The batch of these records; `producer` is id, epoch and first sequence.
+pub(super) fn batch_of(io: &Io, records: &[Record], producer: (i64, i16, i32), is_transactional: bool) -> Bytes {
+    let mut builder = BatchBuilder::new().producer(producer.0, producer.1, producer.2).transactional(is_transactional);
+    for (key, value) in records {
+        let value = value.map(|value| value.to_be_bytes().repeat(1 + value as usize % 20));
+        builder.append(io.wall_clock_ms(), Some(&key.to_be_bytes()), value.as_deref(), &[]);
+    }
+    builder.finish().into()
+}
+
+pub(super) fn produce_request((topic, index): Place, batch: Bytes) -> ProduceRequest<'static> {
+    let partition_data = vec![PartitionProduceData { index, records: Some(Records::Chunks(vec![batch])) }];
+    let topic_data = vec![TopicProduceData { name: topic.name().into(), partition_data, ..Default::default() }];
+    ProduceRequest { acks: -1, timeout_ms: 2_500, topic_data, ..Default::default() }
+}
+
+/// An idempotent producer. It sends each batch until it is acknowledged.
+async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number: u64) {
+    let id = loop {
+        let request = InitProducerIdRequest {
+            transactional_id: None,
+            transaction_timeout_ms: 0,
+            producer_id: -1,
+            producer_epoch: -1,
+        };
+        match router.ask_any(request, 4).await.map(|answer| answer.message::<InitProducerIdResponse>().producer_id) {
+            Ok(id @ 0..) => break id,
+            _ => router.back_off().await,
+        }
+    };
+    let (mut unanswered, mut sequence) = (VecDeque::<(Vec<Record>, Bytes)>::new(), 0);
+    while !clients.stopping.get() || !unanswered.is_empty() {
+        // A log takes any sequence from a producer that it does not know, as Kafka's does; compaction keeps one batch of each.
+        let in_flight =
+            if place.0 == Topic::Kept && clients.known.borrow().end(place) > 0 && sequence > 12 { 3 } else { 1 };
+        while unanswered.len() < in_flight && !clients.stopping.get() {
+            let (count, chance) = (router.chance.between(1, 12), &mut router.chance);
+            let mut record = |n| {
+                (chance.below(40), Some((number << 32) + n).filter(|_| place.0 != Topic::Keyed || !chance.one_in(3)))
+            };
+            let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
+            let batch = batch_of(&router.io, &records, (id, 0, sequence as i32), false);
+            unanswered.push_back((records, batch));
+            sequence += count;
+        }
+        match send(&clients, &mut router, place, &mut unanswered).await {
+            Ok(()) => clients.pause(&mut router).await,
+            Err(Lost) => router.back_off().await,
+        }
+    }
+}
+
+async fn send(
+    clients: &Clients,
+    router: &mut Router,
+    place: Place,
+    unanswered: &mut VecDeque<(Vec<Record>, Bytes)>,
+) -> Result<(), Lost> {
+    let requests: Vec<_> = unanswered.iter().map(|(_, batch)| produce_request(place, batch.clone())).collect();
+    for answer in router.ask_all(router.of(place)?.leader, &requests, 11).await? {
+        let response: ProduceResponse<'_> = answer.message();
+        let told = &response.responses[0].partition_responses[0];
+        if told.error_code != 0 {
+            assert!(error(told.error_code).retriable(), "{place:?} refuses a batch: {:?}", error(told.error_code));
+            return Err(Lost);
+        }
+        let (records, mut known) = (unanswered.pop_front().expect("it was sent").0, clients.known.borrow_mut());
+        known.acknowledged += records.len() as u64;
+        (told.base_offset..).zip(records).for_each(|(offset, record)| known.is_at(place, offset, record));
+    }
+    Ok(())
+}
+
+/// What one Fetch has brought.
+#[derive(Default)]
+struct Fetched {
+    records: Vec<(i64, Record)>,
+    next: i64,
+    high_watermark: i64,
+}
+
+/// Of `Topic::Atomic` only what is committed. `None` if the offset is given up.
+async fn fetch(clients: &Clients, router: &mut Router, place: Place, offset: i64) -> Result<Option<Fetched>, Lost> {
+    let shown = router.of(place)?;
+    let partition = FetchPartition {
+        partition: place.1,
+        current_leader_epoch: shown.epoch,
+        fetch_offset: offset,
+        partition_max_bytes: 20_000,
+        ..Default::default()
+    };
+    let topics = vec![FetchTopic { topic_id: shown.topic_id, partitions: vec![partition], ..Default::default() }];
+    let (isolation_level, least) =
+        ((place.0 == Topic::Atomic).into(), clients.known.borrow().least_end(place, shown.epoch));
+    let request = FetchRequest { max_wait_ms: 300, min_bytes: 1, isolation_level, topics, ..Default::default() };
+    let answer = router.ask(shown.leader, request, 17).await?;
+    let response: FetchResponse<'_> = answer.message();
+    let told = &response.responses[0].partitions[0];
+    match error(told.error_code) {
+        ErrorCode::None => clients.known.borrow_mut().end_shown(place, shown.epoch, least, told.high_watermark),
+        // A leader that does not know yet that it is replaced may lack what its successor has shown.
+        ErrorCode::OffsetOutOfRange if place.0 == Topic::Short || offset > least => return Ok(None),
+        other if other.retriable() && other != ErrorCode::CorruptMessage => return Err(Lost),
+        other => panic!("{place:?} answers {other:?} at {offset}"),
+    }
+    let mut fetched = Fetched { next: offset, high_watermark: told.high_watermark, ..Fetched::default() };
+    let mut aborted: BTreeSet<_> =
+        told.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+    let bytes: Vec<u8> = told.records.iter().flat_map(Records::slices).flatten().copied().collect();
+    let (mut scratch, mut plain) = (Scratch::new(), Vec::new());
+    for batch in batches(&bytes).map(|batch| batch.expect("a whole batch")) {
+        assert!(batch.crc_ok() && batch.last_offset() < told.high_watermark, "{place:?} shows a wrong batch");
+        assert!(
+            batch.base_offset() <= fetched.next || place.0 == Topic::Keyed,
+            "{place:?} has a gap at {}",
+            fetched.next
+        );
+        fetched.next = batch.last_offset() + 1;
+        let open = aborted.range((batch.producer_id(), 0)..=(batch.producer_id(), batch.base_offset())).next().copied();
+        if batch.attributes().is_control() || open.is_some() {
+            aborted.retain(|it| Some(*it) != open || !batch.attributes().is_control());
+            continue;
+        }
+        let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("a number"));
+        for record in
+            batch.records(&mut scratch, &mut plain, 1 << 20).expect("its records").map(|it| it.expect("a record"))
+        {
+            let at = batch.base_offset() + i64::from(record.offset_delta);
+            fetched
+                .records
+                .extend((at >= offset).then(|| (at, (number(record.key.expect("a key")), record.value.map(number)))));
+        }
+    }
+    clients.known.borrow_mut().read += fetched.records.len() as u64;
+    Ok(Some(fetched))
+}
+
+async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
+    let partitions = vec![ListOffsetsPartition { partition_index: place.1, timestamp: -2, ..Default::default() }];
+    let request = ListOffsetsRequest {
+        replica_id: -1,
+        topics: vec![ListOffsetsTopic { name: place.0.name().into(), partitions }],
+        ..Default::default()
+    };
+    let answer = router.ask(router.of(place)?.leader, request, 7).await?;
+    Some(answer.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset)
+        .filter(|start| *start >= 0)
+        .ok_or(Lost)
+}
+
+async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
+    let mut offset = 0;
+    while !clients.stopping.get() {
+        match fetch(&clients, &mut router, place, offset).await {
+            Ok(Some(fetched)) => {
+                fetched.records.iter().for_each(|(at, record)| clients.known.borrow_mut().is_at(place, *at, *record));
+                offset = fetched.next;
+            }
+            Ok(None) => {
+                router.back_off().await;
+                offset = start_of(&mut router, place).await.unwrap_or(offset).max(offset);
+            }
+            Err(Lost) => router.back_off().await,
+        }
+    }
+}
+
+async fn reassign(
+    router: &mut Router,
+    (topic, partition_index): Place,
+    replicas: Option<Vec<i32>>,
+) -> Result<(), Lost> {
+    let topics = vec![ReassignableTopic {
+        name: topic.name().into(),
+        partitions: vec![ReassignablePartition { partition_index, replicas }],
+    }];
+    router.ask_any(AlterPartitionReassignmentsRequest { topics, ..Default::default() }, 1).await.map(drop)
+}
+
+async fn elect_preferred(router: &mut Router) -> Result<(), Lost> {
+    router
+        .ask_any(ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 }, 2)
+        .await
+        .map(drop)
+}
+
+/// Moves partitions and leaders, deletes records, and makes a topic anew.
+async fn administrate(clients: Rc<Clients>, mut router: Router) {
+    while !clients.stopping.get() {
+        router.io.sleep(ms(router.chance.below(2_000))).await;
+        let place = *router.chance.pick(&clients.places());
+        let done = match router.chance.below(8) {
+            0..=2 => {
+                let (mut replicas, factor) = (Vec::new(), router.chance.between(clients.factors.0, clients.factors.1));
+                while replicas.len() < factor as usize {
+                    let broker = router.any();
+                    replicas.extend((!replicas.contains(&broker)).then_some(broker));
+                }
+                reassign(&mut router, place, Some(replicas)).await
+            }
+            3 => reassign(&mut router, place, None).await,
+            4 => elect_preferred(&mut router).await,
+            5 => delete_records(&clients, &mut router, (Topic::Short, place.1)).await,
+            6 => clients.create(&mut router, CHURN).await,
+            _ => {
+                let request =
+                    DeleteTopicsRequest { topic_names: vec![CHURN.into()], timeout_ms: 5_000, ..Default::default() };
+                router.ask_any(request, 5).await.map(drop)
+            }
+        };
+        if done.is_err() {
+            router.back_off().await;
+        }
+    }
+}
+
+async fn delete_records(clients: &Clients, router: &mut Router, place: Place) -> Result<(), Lost> {
+    // All, or up to the middle of some batch.
+    let offset = (clients.known.borrow().end(place) - router.chance.below(20) as i64).max(0);
+    let partitions =
+        vec![DeleteRecordsPartition { partition_index: place.1, offset: *router.chance.pick(&[-1, offset, offset]) }];
+    let request = DeleteRecordsRequest {
+        topics: vec![DeleteRecordsTopic { name: place.0.name().into(), partitions }],
+        timeout_ms: 2_000,
+    };
+    let answer = router.ask(router.of(place)?.leader, request, 2).await?;
+    let start = answer.message::<DeleteRecordsResponse<'_>>().topics[0].partitions[0].low_watermark;
+    let mut known = clients.known.borrow_mut();
+    let known = known.starts.entry(place).or_default();
+    *known = start.max(*known);
+    (start >= 0).then_some(()).ok_or(Lost)
+}
+
+/// In peace: has the next replica of each partition lead, and judges all that it shows.
+pub(super) async fn sweep(clients: Rc<Clients>, io: Io, turn: u64) {
+    let (mut router, deadline) = (clients.router(io.clone(), turn), io.now() + ms(90_000));
+    let mut committed = Vec::new();
+    for place in clients.places() {
+        let (replica, start, found) = loop {
+            router.back_off().await;
+            assert!(io.now() < deadline, "in peace {place:?} cannot be read to its end: {:?}", router.of(place));
+            if let Ok(read) = read_all(&clients, &mut router, place, turn as usize).await {
+                break read;
+            }
+        };
+        match place.0 {
+            Topic::Atomic => committed.push(found),
+            _ => clients.known.borrow_mut().judge(place, replica, start, &found),
+        }
+    }
+    atomic::judge(&clients.known.borrow(), &committed);
+}
+
+async fn read_all(
+    clients: &Clients,
+    router: &mut Router,
+    place: Place,
+    turn: usize,
+) -> Result<(i32, i64, Vec<(i64, Record)>), Lost> {
+    let mut replicas = router.of(place)?.replicas;
+    replicas.sort_unstable();
+    let first = turn % replicas.len();
+    replicas.rotate_left(first);
+    if router.of(place)?.leader != replicas[0] {
+        reassign(router, place, Some(replicas)).await?;
+        return elect_preferred(router).await.and(Err(Lost));
+    }
+    let start = start_of(router, place).await?;
+    let (mut found, mut offset) = (Vec::new(), start);
+    loop {
+        let Fetched { records, next, high_watermark } = fetch(clients, router, place, offset).await?.ok_or(Lost)?;
+        found.extend(records);
+        assert!(
+            high_watermark >= clients.known.borrow().end(place),
+            "{place:?} ends at {high_watermark} on {}",
+            replicas[0]
+        );
+        if next >= high_watermark {
+            return Ok((replicas[0], start, found));
+        }
+        // A transaction may still be open.
+        (std::mem::replace(&mut offset, next) < next).then_some(()).ok_or(Lost)?;
+    }
+}

@@ -1,0 +1,182 @@
+//! What happens to the machines of a cluster.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine::io::Class;
+use engine::io::sim::{CrashKind, Faults};
+
+use super::load::Clients;
+use super::ms;
+use crate::chance::Chance;
+use crate::cluster::{Broker, Cluster};
+
+pub(super) struct Nemesis<'a> {
+    cluster: &'a Cluster,
+    clients: &'a Rc<Clients>,
+    chance: Chance,
+    /// Whether a disk was lost: a second one could be the majority of the quorum.
+    has_lost_disk: bool,
+    pub faults: u64,
+    pub crashes: u64,
+    pub starts: u64,
+    pub tally: BTreeMap<&'static str, u64>,
+}
+
+impl<'a> Nemesis<'a> {
+    pub(super) fn new(cluster: &'a Cluster, clients: &'a Rc<Clients>, chance: Chance) -> Nemesis<'a> {
+        Nemesis {
+            cluster,
+            clients,
+            chance,
+            has_lost_disk: false,
+            faults: 0,
+            crashes: 0,
+            starts: 0,
+            tally: BTreeMap::new(),
+        }
+    }
+
+    /// Faults begin with the founding.
+    pub(super) fn begin(&mut self) {
+        let (io, clients) = (self.cluster.world.io(self.cluster.clients, 0), self.clients.clone());
+        io.spawn(Class::Foreground, clients.start(io.clone()));
+        self.start_all();
+        self.run_for(4_000);
+    }
+
+    /// One fault, and some time.
+    pub(super) fn strike(&mut self) {
+        let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
+        let (one, other) = (self.chance.pick(brokers), self.chance.pick(brokers));
+        let (kind, soon) = (*self.chance.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.chance.below(30)));
+        let name = match self.chance.below(16) {
+            _ if !one.is_running() => "late starts",
+            0..=4 => {
+                world.crash_after(one.broker, kind, soon);
+                self.crashes += 1;
+                "crashes of one"
+            }
+            5 => {
+                let running = brokers.iter().filter(|it| it.is_running());
+                running.for_each(|it| world.crash_after(it.broker, CrashKind::TotalPowerLoss, soon));
+                self.crashes += 1;
+                "power losses of all"
+            }
+            6 => {
+                world.stop(one.broker);
+                "stops"
+            }
+            7 | 8 => {
+                world.pause(one.broker, ms(self.chance.below(5_000)));
+                "pauses"
+            }
+            9 | 10 if one.broker != other.broker => {
+                world.cut(one.broker, other.broker);
+                "cuts of one way"
+            }
+            11 | 12 => {
+                for other in brokers.iter().filter(|other| other.broker != one.broker) {
+                    world.cut(one.broker, other.broker);
+                    world.cut(other.broker, one.broker);
+                }
+                "isolations"
+            }
+            13 => {
+                one.fill_disks(None, self.chance.below(100_000));
+                "full disks"
+            }
+            _ if !self.has_lost_disk && self.clients.factors.0 > 1 && self.is_whole() && one.is_running() => {
+                world.crash(one.broker, CrashKind::Kill);
+                one.lose_disk();
+                (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
+                "lost disks"
+            }
+            _ => return,
+        };
+        *self.tally.entry(name).or_default() += 1;
+        self.faults += 1;
+        let longest = *self.chance.pick(&[100, 1_000, 4_000]);
+        self.run_for(longest);
+        if !self.chance.one_in(3) {
+            self.mend();
+            self.start_all();
+            self.run_for(2_000);
+        }
+    }
+
+    /// Up to so many milliseconds.
+    fn run_for(&mut self, longest: u64) {
+        self.cluster.world.run_for(ms(40 + self.chance.below(longest)));
+    }
+
+    fn mend(&self) {
+        self.cluster.world.heal();
+        self.cluster.brokers().iter().for_each(Broker::give_room);
+    }
+
+    fn start_all(&mut self) {
+        for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
+            // Whatever else ends a process, a start would meet again.
+            let is_of_disk = |why: &&String| {
+                why.contains("os error") || why.contains("disk") || why.contains("not cleanly") || why.contains("write")
+            };
+            assert_eq!(broker.take_failures().iter().find(|why| !is_of_disk(why)), None);
+            broker.start(self.chance.between(1, 3) as usize, false);
+            self.starts += 1;
+        }
+    }
+
+    fn is_whole(&self) -> bool {
+        let clients = self.clients.clone();
+        self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            // A broker that is cut off shows what was.
+            for _ in 0..8 {
+                if router.refresh().await.is_err() || !router.is_whole() {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
+    /// Disks and connections fail no more by themselves.
+    pub(super) fn calm_down(&self) {
+        self.cluster.world.set_faults(Faults::none());
+    }
+
+    /// Until the clients have all answers, and all replicas are in sync.
+    pub(super) fn peace(&mut self) {
+        self.calm_down();
+        self.clients.stopping.set(true);
+        if self.crashes == 0 {
+            self.cluster.world.crash_after(self.cluster.broker, CrashKind::Kill, ms(1));
+            self.crashes += 1;
+        }
+        // What has struck before may end a process some seconds later.
+        let (began, mut calm) = (self.cluster.world.now(), 0);
+        while calm < 6 || self.clients.running.get() > 0 || !self.is_whole() {
+            assert!(self.cluster.world.now().since(began) < ms(120_000), "peace does not come: {}", self.state());
+            calm = if self.cluster.brokers().iter().all(Broker::is_running) { calm + 1 } else { 0 };
+            self.mend();
+            self.start_all();
+            self.cluster.world.run_for(ms(1_000));
+        }
+    }
+
+    pub(super) fn state(&self) -> String {
+        let clients = self.clients.clone();
+        let shown = self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            router.back_off().await;
+            router
+                .shown
+                .into_iter()
+                .map(|(name, it)| format!("{name:?} {} of {:?} {:?}", it.leader, it.isr, it.replicas))
+                .collect::<Vec<_>>()
+        });
+        let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
+        format!("{} clients run, ready are {ready:?}, {}", self.clients.running.get(), shown.join("; "))
+    }
+}

@@ -32,7 +32,7 @@ loop_disk() {
 
 # python_client: a Python with confluent-kafka, shared with kill9.sh
 python_client() {
-  local venv=${KILL9_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv client=confluent-kafka==2.16.1
+  local venv=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv client=confluent-kafka==2.16.1
   PYTHON=$venv/bin/python
   [ -f "$venv/$client" ] && return 0
   rm -rf "$venv"; mkdir -p "$(dirname "$venv")"

@@ -250,6 +250,8 @@ pub struct ReplicationStats {
     pub sent_bytes: Counter,
     /// And that have come from leaders.
     pub received_bytes: Counter,
+    /// Damaged runs that were written again from another replica.
+    pub repaired_runs: Counter,
     /// Partitions that it leads with a replica outside of the ISR, of those that no reassignment is adding.
     pub under_replicated: Gauge,
     /// Those of them that commit nothing.

@@ -94,6 +94,8 @@ pub struct FixedLimits {
     pub request_bytes: usize,
     /// The most bytes of a Fetch answer (`fetch.max.bytes`).
     pub fetch_bytes: usize,
+    /// Whether consumers are sent to a follower in their rack (`replica.selector.class`).
+    pub reads_by_rack: bool,
     /// When an idle connection is closed (`connections.max.idle.ms`); never if negative there.
     pub idle: Duration,
     /// Whether Metadata makes topics (`auto.create.topics.enable`).
@@ -115,6 +117,7 @@ impl FixedLimits {
         FixedLimits {
             request_bytes: size("socket.request.max.bytes"),
             fetch_bytes: size("fetch.max.bytes"),
+            reads_by_rack: values.text("replica.selector.class").is_some(),
             idle: Duration::from_millis(idle_ms),
             auto_create_topics: values.boolean("auto.create.topics.enable"),
             described_partitions: size("max.request.partition.size.limit"),

@@ -35,6 +35,8 @@ pub struct Client {
     pub peer: SocketAddr,
     /// The connection's number among those of the core; no two at any time have the same.
     pub number: u64,
+    /// A checksum of the partitions and offsets with which it was last sent to followers.
+    pub sent_away: Cell<u32>,
     presence: Cell<Presence>,
     changed: Bell,
 }
@@ -50,6 +52,7 @@ impl Client {
             host: address.to_string(),
             peer,
             number,
+            sent_away: Cell::new(0),
             presence: Cell::new(Presence::Here),
             changed: Bell::default(),
         }

@@ -18,6 +18,7 @@ use engine::replication::Patience;
 use crate::broker::LISTENER;
 use crate::cores::parse_cores;
 use crate::look::{Look, shown};
+use crate::operate::{OfCluster, OfMetadata};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,6 +55,12 @@ pub enum Command {
     /// Look into the files of a data directory; nothing is changed
     #[command(subcommand)]
     Log(Look),
+    /// Show how a cluster is, and change its controllers
+    #[command(subcommand)]
+    Cluster(OfCluster),
+    /// Help a cluster that has lost most of its controllers
+    #[command(subcommand)]
+    Metadata(OfMetadata),
 }
 
 /// The flags of a broker. Each but `--config`, `--set` and `--accept-loss` may stand in the file under the same name,

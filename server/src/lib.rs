@@ -38,5 +38,6 @@ pub mod logging;
 pub mod look;
 pub mod memory;
 pub mod metrics;
+pub mod operate;
 pub mod quota;
 pub mod run;

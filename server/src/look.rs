@@ -113,19 +113,28 @@ impl Shown {
 /// # Errors
 /// A sentence that says what cannot be read.
 pub fn run(look: Look) -> Result<ExitCode, String> {
-    let outcome = Arc::new(Mutex::new(None));
-    let (look, result) = (Arc::new(look), outcome.clone());
-    let core = CoreSpec::new("corelog-log", None, Duration::ZERO);
+    on_own_core(async move |io| run_on(&io, &look).await)
+}
+
+/// Does a command's work with files.
+///
+/// # Errors
+/// Its own, or why there is no core.
+pub fn on_own_core<T: Send + 'static>(
+    work: impl AsyncFnOnce(Io) -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    let (work, outcome) = (Arc::new(Mutex::new(Some(work))), Arc::new(Mutex::new(None)));
+    let (core, of_core) = (CoreSpec::new("corelog-tool", None, Duration::ZERO), outcome.clone());
     let main = move |io: Io| {
-        let (look, result) = (look.clone(), result.clone());
+        let (work, outcome) = (work.lock().expect("no holder of the lock panics").take(), of_core.clone());
         async move {
-            let looked = run_on(&io, &look).await;
-            *result.lock().expect("no holder of the lock panics") = Some(looked);
+            let done = work.expect("there is one core")(io).await;
+            *outcome.lock().expect("no holder of the lock panics") = Some(done);
         }
     };
     uring::run(vec![core], main).map_err(|error| error.to_string())?;
-    let looked = outcome.lock().expect("no holder of the lock panics").take();
-    looked.unwrap_or_else(|| Err("It was interrupted".to_owned()))
+    let done = outcome.lock().expect("no holder of the lock panics").take();
+    done.unwrap_or_else(|| Err("It was interrupted".to_owned()))
 }
 
 async fn run_on(io: &Io, look: &Look) -> Result<ExitCode, String> {

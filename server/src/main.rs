@@ -12,7 +12,7 @@ use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, Shared};
 use corelog::config::{Cli, Command, Settings, bearable_memory, check_address_space, check_descriptors};
 use corelog::cores::CorePlan;
-use corelog::{logging, look, metrics, run};
+use corelog::{logging, look, metrics, operate, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
@@ -37,16 +37,20 @@ fn main() -> ExitCode {
     let serve = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
-        Some(Command::Log(look)) => {
-            return look::run(look).unwrap_or_else(|why| {
-                eprintln!("corelog: {}", sentence(&why));
-                ExitCode::FAILURE
-            });
-        }
+        Some(Command::Log(look)) => return status(look::run(look)),
+        Some(Command::Cluster(command)) => return status(operate::cluster(command).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Metadata(command)) => return status(operate::metadata(command).map(|()| ExitCode::SUCCESS)),
     };
     let outcome = logging::start().and_then(|()| serve.read()).and_then(|settings| run(&settings));
     logging::finish(outcome.as_ref().err().map(|why| sentence(why)).as_deref());
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn status(of_command: Result<ExitCode, String>) -> ExitCode {
+    of_command.unwrap_or_else(|why| {
+        eprintln!("corelog: {}", sentence(&why));
+        ExitCode::FAILURE
+    })
 }
 
 fn run(settings: &Settings) -> Result<(), String> {

@@ -52,7 +52,10 @@ impl Doubts {
 impl Registration {
     /// Whether it has all disks as that process has left them. Nobody knows here which partition was on which.
     pub fn succeeds(&self, registered: &Broker) -> bool {
-        let knows_it = |incarnations: &Vec<Uuid>| incarnations.contains(&registered.incarnation);
+        // A voter that goes on alone has forgotten the processes.
+        let knows_it = |incarnations: &Vec<Uuid>| {
+            incarnations.contains(&registered.incarnation) || registered.incarnation.is_zero()
+        };
         // One that was alone has named no directories.
         self.directories.values().any(knows_it)
             && registered.directories.iter().all(|id| self.directories.get(id).is_some_and(knows_it))

@@ -47,6 +47,10 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
         let why = "This broker is alone; start it with --controllers, so that others can reach it.";
         return Err(Refusal::new(ErrorCode::InvalidRequest, why));
     }
+    // A broker has said where other nodes reach it.
+    let of_broker = || context.image.brokers.get(&id)?.cluster_address();
+    let address = Some(voter.address.clone()).filter(|address| !address.is_empty()).or_else(of_broker);
+    let voter = &Voter { address: address.unwrap_or_default(), ..voter.clone() };
     if voter.address.is_empty() || voter.directory_id.is_zero() {
         return Err(Refusal::new(ErrorCode::InvalidRequest, "A voter needs an endpoint and a directory id."));
     }

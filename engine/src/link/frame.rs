@@ -30,7 +30,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLNK");
 pub struct Sender {
     /// Its cluster; zero before it has one.
     pub cluster_id: Uuid,
-    /// Grows when an operator has a part of the quorum go on alone.
+    /// 0, and another one whenever an operator has had a voter go on alone.
     pub cluster_epoch: u32,
     /// Its node.
     pub node_id: i32,

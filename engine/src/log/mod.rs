@@ -31,6 +31,7 @@ pub(crate) mod prune;
 pub(crate) mod reader;
 pub(crate) mod recovery;
 pub(crate) mod relocation;
+pub(crate) mod repair;
 pub(crate) mod reserve;
 pub(crate) mod retention;
 pub(crate) mod scan;

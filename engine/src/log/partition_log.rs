@@ -112,6 +112,8 @@ pub struct Log {
     pub(super) bounds: Bounds,
     /// How often its end was cut off, and how often durably.
     cuts: (u32, u32),
+    /// How many runs were written anew since the start.
+    pub(super) repairs: u32,
     /// Whether its end is being cut off: it takes no batches.
     pub(super) is_being_cut: bool,
     /// Whether it is being emptied, or given other bounds: no pass of compaction is to go on.
@@ -192,6 +194,7 @@ impl Log {
             closing: false,
             bounds: record.bounds.at_start(),
             cuts: (record.cut, record.cut),
+            repairs: 0,
             is_being_cut: false,
             is_being_renewed: false,
             is_compacted_now: false,
@@ -376,6 +379,11 @@ impl Log {
     /// Whether no produce is taken until an operator accepts a loss.
     pub(crate) fn is_suspended(&self) -> bool {
         self.suspended
+    }
+
+    /// How often it was cut, and how often repaired: what was copied of its segments before may differ from them.
+    pub(super) fn rewrites(&self) -> (u32, u32) {
+        (self.cut_number(), self.repairs)
     }
 
     /// The damaged range that holds `offset`, if one does.

@@ -82,8 +82,8 @@ pub(crate) struct Relocation<'a> {
     data_dir: PathBuf,
     copy: PathBuf,
     copied: BTreeMap<SegmentName, Copied>,
-    /// How often the log had been cut when the copy began.
-    cuts: u32,
+    /// See [`super::Log::rewrites`]; when the copy was begun.
+    rewrites: (u32, u32),
 }
 
 impl<'a> Relocation<'a> {
@@ -93,12 +93,12 @@ impl<'a> Relocation<'a> {
     /// If the copy's directory cannot be made.
     pub(crate) async fn begin(means: Means<'a>, log: SharedLog, data_dir: &Path) -> io::Result<Relocation<'a>> {
         directory::check(means.io, &log).await?;
-        let (copy, cuts) = (data_dir.join(copy_name(log.borrow().id)), log.borrow().cut_number());
+        let (copy, rewrites) = (data_dir.join(copy_name(log.borrow().id)), log.borrow().rewrites());
         match means.io.create_dir(&copy).await {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => remove_files(means.io, &copy, |_| true).await?,
         }
-        Ok(Relocation { means, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), cuts })
+        Ok(Relocation { means, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
     }
 
     /// How many bytes of batches are in the copy, and the offset up to which whole segments are.
@@ -112,11 +112,11 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If it cannot be read or written, for another reason than that the log has given it up.
     pub(crate) async fn copy_next(&mut self) -> io::Result<Option<u64>> {
-        let cuts = self.log.borrow().cut_number();
-        if self.cuts != cuts {
+        let rewrites = self.log.borrow().rewrites();
+        if self.rewrites != rewrites {
             // Other batches may have come in the place of those that were copied.
             remove_files(self.means.io, &self.copy, |_| true).await?;
-            (self.cuts, self.copied) = (cuts, BTreeMap::new());
+            (self.rewrites, self.copied) = (rewrites, BTreeMap::new());
         }
         let lacking = self.log.borrow().segments().iter().find(|segment| self.lacks_much_of(segment)).copied();
         let Some(segment) = lacking else { return Ok(None) };
@@ -245,7 +245,7 @@ impl<'a> Relocation<'a> {
             }
             return Err(error);
         }
-        if log.borrow().cut_number() != self.cuts {
+        if log.borrow().rewrites() != self.rewrites {
             self.copied.clear();
         }
         let (id, old, segments) = (log.borrow().id, log.borrow().dir().clone(), log.borrow().segments().to_vec());

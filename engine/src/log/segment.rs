@@ -381,6 +381,13 @@ impl ActiveSegment {
         segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
     }
 
+    /// These are written anew from `position` on. Its last block, which each append writes again, may have been read with the damage.
+    pub(super) fn on_rewritten(&mut self, position: u64, bytes: &[u8]) {
+        let start = self.segment.size - self.partial.len() as u64;
+        let own = self.partial.iter_mut().skip(position.saturating_sub(start) as usize);
+        own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
+    }
+
     /// It stands for all offsets up to this one, whatever is left of them.
     pub(super) fn cover_to(&mut self, end_offset: i64) {
         let last = self.segment.open_run.as_mut().expect("a segment that was written has a run");

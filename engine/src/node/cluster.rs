@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +11,16 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::core::{Core, Message, Presence};
-use super::data_dir::claim;
+use super::data_dir::{claim, find_metadata};
 use super::{NodeConfig, StartError, identity};
 use crate::controller::brokers::Doubts;
 use crate::controller::sessions::Timing;
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{Class, Io, Pace};
+use crate::io::{Class, File, Io, Pace};
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::log_record::LogRecord;
+use crate::log::metadata_log::MetadataLog;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
@@ -73,6 +74,22 @@ pub async fn run_controller(io: Io, config: &NodeConfig, member: Rc<Member>) -> 
         member.run(io.clone(), config).await.map_err(|error| StartError(error.to_string()))
     };
     run.await.expect_err("it goes on until it cannot")
+}
+
+/// The locks of a stopped node's data directories, and where its metadata log is.
+///
+/// # Errors
+/// If the node runs, or has no metadata log there.
+pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
+    let directory = find_metadata(io, data_dirs).await?.join(METADATA_DIRECTORY);
+    if !MetadataLog::is_in(io, &directory).await.unwrap_or(false) {
+        return Err(StartError(format!("there is no metadata log in {}", directory.display())));
+    }
+    let mut locks = Vec::new();
+    for data_dir in data_dirs {
+        locks.push(claim(io, data_dir).await?);
+    }
+    Ok((locks, directory))
 }
 
 /// What the journals make doubtful (R14, R21).

@@ -19,7 +19,7 @@ mod start;
 mod strays;
 mod takeover;
 
-pub use self::cluster::{ClusterConfig, run_controller};
+pub use self::cluster::{ClusterConfig, claim_metadata, run_controller};
 pub use self::core::{Core, Message, Waiting, WeakCore};
 pub use crate::shard::disk_bound::MaxDisk;
 

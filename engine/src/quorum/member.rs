@@ -77,6 +77,8 @@ pub enum News {
     Stream(Sender, Route, Stream),
 }
 
+type Listener = Box<dyn Fn(News)>;
+
 /// A core's handle to its member.
 #[derive(Default)]
 pub struct Member {
@@ -89,7 +91,7 @@ pub struct Member {
     pub(super) is_active: Cell<bool>,
     /// Rings when it has joined, has a new image, or hears the controller.
     changed: Bell,
-    listener: RefCell<Option<Box<dyn Fn(News)>>>,
+    listener: RefCell<Option<Listener>>,
 
     pub(super) round_began: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
@@ -132,7 +134,7 @@ impl Member {
             (identity.node_id, identity.directory_id, random_id(&mut || io.random_u64()));
         log.keep(vec![Note::Started(incarnation)]).await?;
         let cluster_id = log.kept().founding.as_ref().map(|founding| founding.cluster_id).unwrap_or_default();
-        let own = Sender { cluster_id, cluster_epoch: 0, node_id, incarnation };
+        let own = Sender { cluster_id, cluster_epoch: log.kept().cluster_epoch(), node_id, incarnation };
         let listener = io.listen(config.listen).await.map_err(|error| {
             io::Error::other(format!(
                 "cannot listen for other nodes on {}: {error}; see --cluster-listen",
@@ -267,10 +269,13 @@ impl Member {
     }
 
     fn receive(&self, io: &Io, event: Event<Message>) {
-        let cluster_id = self.joined.borrow().as_ref().map(|joined| joined.sender.cluster_id);
+        let own = self.joined.borrow().as_ref().map(|joined| joined.sender);
+        let is_of_other_epoch = |from: Sender| own.is_some_and(|own| own.cluster_epoch != from.cluster_epoch);
         let bytes = match event {
-            Event::Message(_, Message::Hello(_) | Message::Welcome(_), bytes) => bytes,
-            Event::Message(from, ..) if Some(from.cluster_id) != cluster_id => return,
+            Event::Message(_, Message::Hello(_) | Message::Welcome(..), bytes) => bytes,
+            Event::Message(from, ..) if own.is_none_or(|own| own.cluster_id != from.cluster_id) => return,
+            Event::Message(from, _, bytes) if is_of_other_epoch(from) => bytes,
+            Event::Stream(from, _, stream) if is_of_other_epoch(from) => return stream.shutdown(),
             Event::Message(from, Message::Word(word), _) => return self.hear(io, from.node_id, word),
             Event::Message(_, Message::Reply(number, offset, reply), _) => {
                 self.forwarder.borrow_mut().on_reply(number, offset, reply);

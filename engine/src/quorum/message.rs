@@ -18,8 +18,9 @@ use crate::protocol::Uuid;
 pub(super) enum Message {
     /// To listed controllers, from each other and from blank nodes.
     Hello(Hello),
-    /// To a blank node that has no part in the founding of a cluster that runs.
-    Welcome(Founding),
+    /// To a blank node that has no part in the founding of a cluster that runs; and to a node of an older cluster epoch. With all of
+    /// these epochs but the first.
+    Welcome(Founding, Vec<u32>),
     /// Between voters.
     Raft(raft::eraftpb::Message),
     /// From every node to each voter.
@@ -43,7 +44,7 @@ pub(super) enum Message {
 }
 variants!(Message {
     1 => Hello(hello),
-    2 => Welcome(founding),
+    2 => Welcome(founding, cluster_epochs),
     3 => Raft(message),
     4 => Beat(beat),
     5 => Word(word),

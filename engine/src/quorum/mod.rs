@@ -14,6 +14,7 @@ pub mod founding;
 pub mod member;
 mod message;
 mod raft_log;
+pub mod rescue;
 mod round;
 mod voter;
 

@@ -69,6 +69,10 @@ pub(super) enum Note {
     /// The entries up to that index, of that term, are gone; the records of their image follow.
     Snapshot(u64, u64),
     Records(Bytes),
+    /// One for each time that an operator has had a voter go on alone; the founding is the last one's.
+    ClusterEpochs(Vec<u32>),
+    /// The founding can never have a majority (F6).
+    Doomed,
 }
 variants!(Note {
     1 => Identity(identity),
@@ -79,6 +83,8 @@ variants!(Note {
     6 => Entry(entry),
     7 => Snapshot(index, term),
     8 => Records(records),
+    9 => ClusterEpochs(epochs),
+    10 => Doomed,
 });
 
 impl Field for Entry {
@@ -98,6 +104,8 @@ impl Field for Entry {
 pub(super) struct Kept {
     pub identity: Option<Identity>,
     pub founding: Option<Founding>,
+    pub cluster_epochs: Vec<u32>,
+    pub is_doomed: bool,
     /// The last process that is known to be registered, and all since.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
@@ -124,7 +132,20 @@ impl Kept {
         Ok(kept)
     }
 
-    fn last_index(&self) -> u64 {
+    pub(super) fn cluster_epoch(&self) -> u32 {
+        self.cluster_epochs.last().copied().unwrap_or(0)
+    }
+
+    /// Who it is.
+    fn head(&self) -> Vec<Note> {
+        let mut notes: Vec<Note> = self.identity.iter().cloned().map(Note::Identity).collect();
+        notes.extend(self.founding.iter().cloned().map(Note::Founding));
+        notes.push(Note::ClusterEpochs(self.cluster_epochs.clone()));
+        notes.extend(self.incarnations.iter().copied().map(Note::Started));
+        notes
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
         self.base.0 + self.entries.len() as u64
     }
 
@@ -133,6 +154,8 @@ impl Kept {
         match note {
             Note::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
             Note::Founding(founding) => self.founding.replace(founding).is_none().then_some(())?,
+            Note::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
+            Note::Doomed => self.is_doomed = true,
             Note::Started(incarnation) => self.incarnations.push(incarnation),
             Note::Registered(incarnation) => self.incarnations = vec![incarnation],
             Note::Vote(term, vote, commit) => {
@@ -158,6 +181,11 @@ impl Kept {
         }
         Some(())
     }
+}
+
+fn apply(image: &mut MetadataImage, records: Bytes) -> io::Result<()> {
+    let records = MetadataRecord::decode_all(records).map_err(io::Error::other)?;
+    records.iter().try_for_each(|record| image.apply(record)).map_err(io::Error::other)
 }
 
 fn bytes_of(entry: &Entry) -> u64 {
@@ -208,10 +236,7 @@ impl RaftLog {
         }
         let mut image = MetadataImage::default();
         image.offset = recovered.last_index.max(1);
-        for batch in recovered.batches {
-            let records = MetadataRecord::decode_all(batch.payload).map_err(io::Error::other)?;
-            records.iter().try_for_each(|record| image.apply(record)).map_err(io::Error::other)?;
-        }
+        recovered.batches.into_iter().try_for_each(|batch| apply(&mut image, batch.payload))?;
         Ok((RaftLog { io: io.clone(), files, kept: Kept::default() }, Some(image)))
     }
 
@@ -226,6 +251,41 @@ impl RaftLog {
         (self.kept.identity, self.kept.founding) = (Some(identity), Some(founding));
         self.kept = self.write_anew(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
         Ok(())
+    }
+
+    /// These take the place of all that it has.
+    pub(super) async fn begin_anew(&mut self, notes: Vec<Note>) -> io::Result<()> {
+        self.kept = self.replace_files(notes).await?;
+        Ok(())
+    }
+
+    /// It gives up its vote and its entries for the cluster that has gone on without it.
+    pub(super) async fn give_way(&mut self, founding: Founding, cluster_epochs: Vec<u32>) -> io::Result<()> {
+        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        self.begin_anew(self.kept.head()).await
+    }
+
+    /// It begins that cluster, with `image`, so many terms later.
+    pub(super) async fn go_on_alone(
+        &mut self,
+        founding: Founding,
+        cluster_epochs: Vec<u32>,
+        image: &MetadataImage,
+        terms: u64,
+    ) -> io::Result<()> {
+        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        let term = self.kept.hard_state.term + terms;
+        self.kept = self.write_anew(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
+        Ok(())
+    }
+
+    /// What the snapshot that a start has found makes, with all entries.
+    pub(super) fn take_last_image(&mut self) -> io::Result<MetadataImage> {
+        let (snapshot, mut image) = (std::mem::take(&mut self.kept.snapshot), MetadataImage::default());
+        image.offset = self.kept.last_index() as i64;
+        let entries = self.kept.entries.iter().map(|entry| entry.data.clone());
+        snapshot.into_iter().chain(entries).try_for_each(|records| apply(&mut image, records))?;
+        Ok(image)
     }
 
     /// The snapshot that a start has found.
@@ -304,14 +364,15 @@ impl RaftLog {
         term: u64,
         later: &[Entry],
     ) -> io::Result<Kept> {
-        let (Kept { identity, founding, incarnations, .. }, index) = (&self.kept, image.offset as u64);
-        let mut notes: Vec<Note> = identity.iter().cloned().map(Note::Identity).collect();
-        notes.extend(founding.iter().cloned().map(Note::Founding));
-        notes.extend(incarnations.iter().copied().map(Note::Started));
+        let (mut notes, index) = (self.kept.head(), image.offset as u64);
         notes.push(Note::Snapshot(index, term));
         notes.extend(snapshot_batches(image).into_iter().map(|(_, records)| Note::Records(records)));
         notes.push(Note::Vote(state.term, state.vote, index));
         notes.extend(later.iter().cloned().map(Note::Entry));
+        self.replace_files(notes).await
+    }
+
+    async fn replace_files(&mut self, notes: Vec<Note>) -> io::Result<Kept> {
         self.files.compact(NOTES, batches_of(&notes)).await.map_err(io::Error::other)?;
         let mut kept = Kept::default();
         notes.into_iter().for_each(|note| kept.add(note).expect("a start takes what is written"));

@@ -66,7 +66,8 @@ impl<'a> Round<'a> {
         log: &RaftLog,
     ) -> Round<'a> {
         let held = log.kept().founding.clone();
-        let has_part = held.as_ref().map_or(identity.list.contains(&identity.node_id), |held| held.names(&identity));
+        let has_part =
+            identity.list.contains(&identity.node_id) && held.as_ref().is_none_or(|held| held.names(&identity));
         let founder = has_part.then(|| Founder::new(identity.clone(), held, &mut || io.random_u64()));
         let round = Round {
             member,
@@ -92,16 +93,17 @@ impl<'a> Round<'a> {
             for event in self.member.take_events() {
                 match event {
                     Event::Message(from, Message::Hello(hello), _) => self.hear(from, hello),
-                    Event::Message(_, Message::Welcome(founding), _) if !founding.names(&self.identity) => {
-                        welcome = Some(founding)
+                    Event::Message(_, Message::Welcome(founding, epochs), _) if !founding.names(&self.identity) => {
+                        welcome = Some((founding, epochs))
                     }
                     _ => {}
                 }
             }
             let founded = self.founder.as_ref().and_then(Founder::founding).cloned();
-            if let Some(founding) = founded.or(welcome) {
-                log.keep(vec![Note::Founding(founding.clone())]).await?;
-                self.peers.set_own(Sender { cluster_id: founding.cluster_id, ..self.peers.own() });
+            if let Some((founding, epochs)) = founded.map(|founding| (founding, Vec::new())).or(welcome) {
+                log.keep(vec![Note::Founding(founding.clone()), Note::ClusterEpochs(epochs)]).await?;
+                let cluster_epoch = log.kept().cluster_epoch();
+                self.peers.set_own(Sender { cluster_id: founding.cluster_id, cluster_epoch, ..self.peers.own() });
                 match self.founder.take_if(|founder| founder.founding().is_none()) {
                     Some(_) => tracing::warn!("{}", Wait::FoundedWithout(founding)),
                     None => tracing::info!(cluster_id = %founding.cluster_id, "this node has its cluster"),
@@ -132,7 +134,12 @@ impl<'a> Round<'a> {
             let seen = self.member.bell.rings();
             self.member.round_began.set(io.now());
             for event in self.member.take_events() {
-                self.take(event, &mut parts)?;
+                match event {
+                    Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
+                        self.meet(from, message, &mut parts).await?
+                    }
+                    event => self.take(event, &mut parts)?,
+                }
             }
             parts.voter.tick();
             self.advance(&mut parts).await?;
@@ -148,6 +155,7 @@ impl<'a> Round<'a> {
                 .compact_if_grown(&parts.active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES))
                 .await?;
             self.say_hello(false);
+            self.look_at_founding(parts.voter.log()).await?;
             if io.now().since(self.member.controller_heard().unwrap_or(began)) > REMINDER {
                 self.remind(|| {
                     "no controller is heard: a majority of the voters has to be up, and within reach".to_owned()
@@ -155,6 +163,53 @@ impl<'a> Round<'a> {
             }
             or(self.member.bell.rung_since(seen), io.sleep(ROUND)).await;
         }
+    }
+
+    fn is_of_other_epoch(&self, from: Sender) -> bool {
+        let own = self.peers.own();
+        from.cluster_id == own.cluster_id && from.cluster_epoch != own.cluster_epoch
+    }
+
+    /// A cluster epoch gives way to one that has come of it ([`super::rescue`]). Its shards have followed its metadata, so that the process
+    /// ends. Two that have come of the same one have given out the same leader epochs, and must never mix.
+    async fn meet(&mut self, from: Sender, message: Message, parts: &mut Parts) -> io::Result<()> {
+        let (log, own) = (parts.voter.log(), self.peers.own().cluster_epoch);
+        let has_come_of = |epochs: &[u32], epoch| epoch == 0 || epochs.contains(&epoch);
+        match message {
+            _ if has_come_of(&log.kept().cluster_epochs, from.cluster_epoch) => {
+                self.peers.answer(from, Message::Welcome(parts.founding.clone(), log.kept().cluster_epochs.clone()));
+            }
+            Message::Welcome(founding, epochs) if has_come_of(&epochs, own) => {
+                let survivor = *founding.voters.keys().next().unwrap_or(&from.node_id);
+                log.give_way(founding, epochs).await?;
+                return Err(io::Error::other(format!(
+                    "an operator has had node {survivor} go on alone with this cluster's metadata; this one has given up its own, and \
+                     its vote: start it again, with that node among its --controllers"
+                )));
+            }
+            _ => self.remind(|| {
+                format!("node {} follows another voter that has gone on alone; only one of the two can be kept, and the nodes of the other begin with blank disks", from.node_id)
+            }),
+        }
+        Ok(())
+    }
+
+    /// F6.
+    async fn look_at_founding(&mut self, log: &mut RaftLog) -> io::Result<()> {
+        if log.kept().last_index() > 0 {
+            return Ok(());
+        }
+        if !log.kept().is_doomed && self.founder.as_ref().is_some_and(Founder::is_doomed) {
+            log.keep(vec![Note::Doomed]).await?;
+        }
+        if log.kept().is_doomed {
+            self.remind(|| {
+                "the founding cannot succeed, for most of the disks that it was begun with are gone; stop this node, and see `corelog \
+                 cluster abandon-founding`"
+                    .to_owned()
+            });
+        }
+        Ok(())
     }
 
     /// What the first entry of a cluster says before anything else.
@@ -191,7 +246,7 @@ impl<'a> Round<'a> {
             Message::Hello(hello)
                 if hello.founding.is_none() && !founding.names(&hello.identity) && active.image().offset > 0 =>
             {
-                self.peers.answer(from, Message::Welcome(founding.clone()));
+                self.peers.answer(from, Message::Welcome(founding.clone(), voter.log().kept().cluster_epochs.clone()));
             }
             Message::Hello(hello) => self.hear(from, hello),
             Message::Raft(message) => voter.step(from.node_id, message, active)?,
@@ -211,7 +266,7 @@ impl<'a> Round<'a> {
                 self.member.hints.replace((offset, addresses));
                 self.peers.set_book(self.address_book(active.image()));
             }
-            Message::Ask(_) | Message::Welcome(_) | Message::Voters(..) => {}
+            Message::Ask(_) | Message::Welcome(..) | Message::Voters(..) => {}
             Message::Word(_) | Message::Reply(..) => unreachable!("these wait for no round"),
         }
         Ok(())

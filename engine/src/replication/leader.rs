@@ -273,6 +273,8 @@ impl Leader {
         match answer {
             Answer::Durable(of, start, end) if *of == epoch => {
                 follower.durable_start = *start;
+                // R19: it can follow the start only once it has all up to there.
+                follower.told.take_if(|_| *start < log.start && *end >= log.start);
                 assert!(*end <= log.end, "a follower has matched {end}, and the log ends at {}", log.end);
                 follower.is_hindered &= follower.durable_end >= Some(*end) && *end < log.end;
                 follower.durable_end = follower.durable_end.max(Some(*end));
@@ -300,7 +302,7 @@ impl Leader {
     ) -> Option<IsrChange> {
         self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
         if self.request.is_none() {
-            let isr = self.wanted_isr(now, high_watermark, patience)?;
+            let isr = self.wanted_isr(now, log.start..high_watermark, patience)?;
             for follower in &mut self.followers {
                 let is_wanted = isr.contains(&follower.process.broker);
                 follower.is_asked |= is_wanted && !follower.is_in_isr;
@@ -316,12 +318,15 @@ impl Leader {
     }
 
     /// The followers that should be in the ISR, if these are others than it has.
-    fn wanted_isr(&self, now: Instant, high_watermark: i64, patience: Patience) -> Option<Vec<i32>> {
+    fn wanted_isr(&self, now: Instant, committed: Range<i64>, patience: Patience) -> Option<Vec<i32>> {
+        let Range { start, end: high_watermark } = committed;
         // R10. The high watermark that a new leader knows may be behind the true one.
         let needed =
             if planted!(ExpandBehindEpochStart) { high_watermark } else { high_watermark.max(self.epoch_start) };
         let belongs = |it: &&Progress| {
-            let has_caught_up = it.durable_end >= Some(needed) && !it.is_late(now, patience);
+            // R19: as a leader it would show again what was deleted.
+            let has_caught_up =
+                it.durable_start >= start && it.durable_end >= Some(needed) && !it.is_late(now, patience);
             !it.is_hindered && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
         };
         let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();

@@ -346,6 +346,11 @@ impl Replica {
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
+    /// Whether it follows a leader, and the newest image has it in the ISR or ELR.
+    pub fn follows_with_seat(&self) -> bool {
+        !self.leads() && self.leader().is_some() && self.seatless_in.is_none()
+    }
+
     /// Whether it has no seat, and none can be on its way: then it may give up what it has. A leader only asks for who has answered in
     /// its epoch.
     pub fn may_give_up_log(&self) -> bool {

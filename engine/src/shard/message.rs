@@ -37,6 +37,8 @@ pub enum Request {
     ListOffsets(Vec<ListOffset>),
     /// The end offset of a leader epoch.
     EpochEnd(Vec<EpochEnd>),
+    /// The batches that are damaged on another replica.
+    CopyRun(RunOf),
     /// Whether producers have transactions open that allow them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
     /// End transactions; answered when the markers are on stable storage.
@@ -86,6 +88,7 @@ impl Request {
             Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
             Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
+            Request::CopyRun(run) => is_own(run.id),
             Request::VerifyTransactions(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::WriteMarkers(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::DescribeProducers(ids) => ids.iter().all(|id| is_own(*id)),
@@ -115,6 +118,8 @@ pub enum Reply {
     ListOffsets(Vec<ListedOffset>),
     /// One result for each part, in order.
     EpochEnd(Vec<EpochEnded>),
+    /// As many of them as there are.
+    CopyRun(Vec<Bytes>),
     /// One result for each part, in order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// NONE or why not for each part, in order.
@@ -154,6 +159,8 @@ pub struct LogSize {
     pub id: PartitionId,
     /// Its bytes.
     pub bytes: u64,
+    /// Of a follower: the committed offsets that it lacks, by what its leader has last said.
+    pub offset_lag: i64,
     /// The number of its data directory.
     pub data_dir: usize,
     /// What there is of its copy, if it is on its way to another.
@@ -299,6 +306,21 @@ pub struct ReadFrom {
     pub offset: i64,
     /// Most bytes of this partition.
     pub max_bytes: usize,
+    /// Whether a follower may answer (KIP-392).
+    pub of_any_replica: bool,
+}
+
+/// A run of another replica's segment.
+#[derive(Debug, Clone, Copy)]
+pub struct RunOf {
+    /// Which partition.
+    pub id: PartitionId,
+    /// Its first offset.
+    pub base_offset: i64,
+    /// One past its last.
+    pub end_offset: i64,
+    /// Its length.
+    pub bytes: u32,
 }
 
 /// What one partition shows.
@@ -365,6 +387,8 @@ pub struct ListOffset {
     pub timestamp: i64,
     /// Whether "latest" is the last stable offset.
     pub read_committed: bool,
+    /// Whether a follower may answer.
+    pub of_any_replica: bool,
 }
 
 /// The answer for one partition; −1 throughout when there is no such record.

@@ -286,6 +286,7 @@ impl Shard {
         if self.cluster.is_some() {
             self.take_first_roles();
             self.io.spawn(Class::Replication, self.clone().watch_followers());
+            self.io.spawn(Class::Replication, self.clone().keep_repairing());
         }
         let image = self.image();
         self.open_coordinators(&image, &MetadataDelta::default());
@@ -352,6 +353,10 @@ impl Shard {
                 });
             }
             Request::EpochEnd(parts) => self.answer_each(parts, reply, Shard::epoch_end, Reply::EpochEnd),
+            Request::CopyRun(run) => {
+                let shard = self.clone();
+                self.io.spawn(Class::Replication, async move { reply.send(Reply::CopyRun(shard.copy_run(run).await)) });
+            }
             Request::VerifyTransactions(parts) => {
                 self.answer_each(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }

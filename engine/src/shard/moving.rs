@@ -325,6 +325,7 @@ impl Shard {
             bytes: wish.copied_bytes,
             offset_lag: log.log_end_offset() - wish.copied_end.clamp(log.log_start_offset(), log.log_end_offset()),
         });
-        Some(LogSize { id, bytes: log.size_bytes(), data_dir: partition.home().number(), copy })
+        let offset_lag = partition.replicated.as_ref().map_or(0, |it| it.lag(&log));
+        Some(LogSize { id, bytes: log.size_bytes(), offset_lag, data_dir: partition.home().number(), copy })
     }
 }

@@ -9,7 +9,8 @@ use std::rc::Rc;
 
 use super::data_dirs::Home;
 use super::message::{
-    EpochEnded, Guard, ListedOffset, MarkerPart, ProducePart, Produced, ReadPart, Verification, VerifyTransaction,
+    EpochEnded, Guard, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, Verification,
+    VerifyTransaction,
 };
 use super::purgatory::{PendingAwait, PendingProduce};
 use super::replicas::{Replicated, view};
@@ -219,6 +220,17 @@ impl Partition {
         self.role.leads && self.replicated.as_ref().is_none_or(|it| it.serves())
     }
 
+    /// The epoch in which it shows records, as leader or follower.
+    pub(super) fn shows_in(&self) -> Option<i32> {
+        let follower = || self.replicated.as_ref().filter(|it| it.shows_as_follower(&self.log.borrow()));
+        self.leads_in().or_else(|| follower().map(|it| it.replica().epoch()))
+    }
+
+    /// Whether it may tell a reader that there is no more: one that is cut off would say so for ever.
+    pub(super) fn knows_end(&self) -> bool {
+        if self.role.leads { self.serves() } else { self.replicated.as_ref().is_some_and(|it| it.has_controller()) }
+    }
+
     /// Whether anything can be committed (`min.insync.replicas`).
     pub(crate) fn has_enough_replicas(&self) -> bool {
         self.replicated.as_ref().is_none_or(|it| it.replica().has_enough_replicas())
@@ -296,13 +308,15 @@ impl Partition {
         (0..=self.high_watermark()).contains(&offset).then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
     }
 
-    /// NONE, or why a client that believes in `epoch` is turned away (KIP-320).
-    pub(crate) fn check_epoch(&self, epoch: i32) -> ErrorCode {
+    /// NONE, or why a reader that believes in `epoch` is turned away (KIP-320). A follower too tells it that it is behind, or ahead.
+    pub(super) fn check_reader(&self, epoch: i32, of_any_replica: bool) -> ErrorCode {
+        let own = self.replicated.as_ref().map_or(self.role.epoch, |it| it.replica().epoch());
+        let shows = if of_any_replica { self.shows_in() } else { self.leads_in() };
         match epoch {
-            _ if !self.role.leads => ErrorCode::NotLeaderOrFollower,
-            -1 => ErrorCode::None,
-            epoch if epoch < self.role.epoch => ErrorCode::FencedLeaderEpoch,
-            epoch if epoch > self.role.epoch => ErrorCode::UnknownLeaderEpoch,
+            _ if !self.is_held() => ErrorCode::NotLeaderOrFollower,
+            epoch if epoch != -1 && epoch < own => ErrorCode::FencedLeaderEpoch,
+            epoch if epoch > own => ErrorCode::UnknownLeaderEpoch,
+            _ if shows.is_none() => ErrorCode::NotLeaderOrFollower,
             _ => ErrorCode::None,
         }
     }
@@ -514,7 +528,7 @@ impl Partition {
 
     /// Answers the reader when there is something at or above `seen_end`; false if there is already.
     pub(crate) fn wait_news(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
-        if !self.role.leads || self.visible_end(read_committed) > seen_end {
+        if self.shows_in().is_none() || self.visible_end(read_committed) > seen_end {
             return false;
         }
         let received = self.log.borrow().received_before(self.visible_end(read_committed));
@@ -547,12 +561,16 @@ impl Partition {
     }
 
     /// The frame of a read's answer: the ends, and whether `offset` can be read (Kafka's checks, in order).
-    pub(crate) fn read_frame(&self, current_leader_epoch: i32, last_fetched_epoch: i32, offset: i64) -> ReadPart {
+    pub(crate) fn read_frame(&self, from: &ReadFrom) -> ReadPart {
+        let ReadFrom { current_leader_epoch, last_fetched_epoch, offset, of_any_replica, .. } = *from;
         let high_watermark = self.high_watermark();
         // What is committed stays true. That there is no more, a leader cannot say that may have been replaced.
-        let cut_off =
-            if offset >= high_watermark && !self.serves() { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None };
-        let errors = [self.check_epoch(current_leader_epoch), self.check_shown(), cut_off];
+        let cut_off = if offset >= high_watermark && !self.knows_end() {
+            ErrorCode::NotLeaderOrFollower
+        } else {
+            ErrorCode::None
+        };
+        let errors = [self.check_reader(current_leader_epoch, of_any_replica), self.check_shown(), cut_off];
         if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
             return ReadPart::refused(error);
         }
@@ -583,7 +601,7 @@ impl Partition {
 
     /// The end of the largest epoch not above the one asked for.
     pub(crate) fn epoch_end(&self, current_leader_epoch: i32, leader_epoch: i32) -> EpochEnded {
-        let error = self.check_epoch(current_leader_epoch);
+        let error = self.check_reader(current_leader_epoch, false);
         if error != ErrorCode::None {
             return EpochEnded { error, leader_epoch: -1, end_offset: -1 };
         }
@@ -604,7 +622,7 @@ impl Partition {
         };
         let leader_epoch = match timestamp {
             -5 => -1,
-            -1 => self.role.epoch,
+            -1 => self.shows_in().unwrap_or(-1),
             _ => self.log.borrow_mut().epochs().epoch_of(offset).unwrap_or(-1),
         };
         Some(ListedOffset { error: ErrorCode::None, timestamp: -1, offset, leader_epoch })

@@ -59,13 +59,21 @@ impl Shard {
         left: usize,
         at_least_one: bool,
     ) -> ReadPart {
+        let part = self.read_replica(from, read_committed, left, at_least_one).await;
+        // What a follower lacks its leader may have. A consumer that takes it for the leader would give up its position.
+        let is_lacking = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
+            || part.diverging_epoch.is_some();
+        let follows = || self.partitions.borrow().get(&from.id).is_some_and(|it| it.leads_in().is_none());
+        if is_lacking && follows() { ReadPart::refused(ErrorCode::NotLeaderOrFollower) } else { part }
+    }
+
+    async fn read_replica(&self, from: &ReadFrom, read_committed: bool, left: usize, at_least_one: bool) -> ReadPart {
         let (frame, log, committed_end, epoch) = {
             let partitions = self.partitions.borrow();
             let Some(partition) = partitions.get(&from.id) else {
                 return ReadPart::refused(ErrorCode::NotLeaderOrFollower);
             };
-            let frame = partition.read_frame(from.current_leader_epoch, from.last_fetched_epoch, from.offset);
-            (frame, partition.log.clone(), partition.committed_end(), partition.leads_in())
+            (partition.read_frame(from), partition.log.clone(), partition.committed_end(), partition.shows_in())
         };
         if frame.error != ErrorCode::None || frame.diverging_epoch.is_some() {
             return frame;
@@ -75,7 +83,7 @@ impl Shard {
         let most = left.min(from.max_bytes);
         loop {
             let gone_to = log.borrow().gone_to();
-            let found = reader::read(&self.io, &log, &self.opened, from.offset, bound, most, at_least_one).await;
+            let found = self.read_log(&log, from.offset, bound, most, at_least_one).await;
             if let Some(error) = self.void(&log, epoch, from.offset) {
                 return ReadPart::refused(error);
             }
@@ -99,10 +107,10 @@ impl Shard {
         }
     }
 
-    /// Why a read is void that has begun while it led in `epoch`: as a follower of an unclean leader it may have been cut since.
+    /// Why a read is void that has begun in `epoch`: as a follower of an unclean leader it may have been cut since.
     fn void(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
-        let has_resigned = self.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.leads_in() != epoch);
-        has_resigned.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
+        let is_over = self.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.shows_in() != epoch);
+        is_over.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
     }
 
     /// The records with the aborted transactions that a reader must leave out of them.
@@ -140,9 +148,9 @@ impl Shard {
         let (log, end) = {
             let partitions = self.partitions.borrow();
             let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
-            let cut_off = if partition.serves() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
+            let cut_off = if partition.knows_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
             let shown = if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_shown() };
-            let errors = [partition.check_epoch(part.current_leader_epoch), cut_off, shown];
+            let errors = [partition.check_reader(part.current_leader_epoch, part.of_any_replica), cut_off, shown];
             if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
                 return unknown(error);
             }

@@ -1,12 +1,13 @@
 //! A shard's partitions as replicas in a cluster: who leads, what is committed, and whom that is told.
 //!
 //! [`crate::replication`] decides; here its decisions become what clients see. Logs travel over [`links`]: a leader's by [`sending`],
-//! into a follower's by [`taking`], which has logs cut or emptied by [`mending`]. The invariant: whatever has changed a replica or its
-//! log is followed by [`Shard::follow_up`] before anything is awaited. A broker that is alone has none of this.
+//! into a follower's by [`taking`], which has logs cut or emptied by [`mending`]; [`repairs`] makes up for damage. The invariant:
+//! whatever has changed a replica or its log is followed by [`Shard::follow_up`] before anything is awaited. A broker that is alone has none of this.
 
 pub(super) mod links;
 mod mending;
 mod questions;
+mod repairs;
 mod sending;
 mod taking;
 
@@ -24,13 +25,14 @@ use crate::io::{Instant, Io, Pace};
 use crate::link::frame::Sender;
 use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::image::Topic;
-use crate::metadata::partitions::IsrChange;
+use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::ErrorCode;
 use crate::replication::contacts::Contacts;
 use crate::replication::{Committed, LogView, Metadata, Patience, Process, Replica};
 use links::{Link, Upstream};
 use mending::Mending;
+use repairs::Repairs;
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
 const TICK: Duration = Duration::from_millis(50);
@@ -52,6 +54,7 @@ pub(crate) struct Cluster {
     isr_bell: Bell,
     /// Throttled replicas are sent nothing before.
     throttled_until: Cell<Instant>,
+    repairs: Repairs,
 }
 
 /// By what a leader knows whether it may go on.
@@ -75,6 +78,8 @@ pub(super) struct Replicated {
     in_sync: Option<u64>,
     /// Of a follower: by which its last append has come.
     upstream: Option<Rc<Upstream>>,
+    /// And what that has said to be committed.
+    leaders_high_watermark: i64,
 }
 
 impl Cluster {
@@ -94,6 +99,7 @@ impl Cluster {
             isr_changes: RefCell::default(),
             isr_bell: Bell::default(),
             throttled_until: Cell::default(),
+            repairs: Repairs::default(),
         }
     }
 
@@ -111,8 +117,27 @@ impl Replicated {
         self.replica.takes_produce(self.presence.io.now(), &self.presence.contacts.borrow())
     }
 
+    /// Whether it may show consumers what is committed, as a follower (KIP-392). One without a seat may be far behind, or still have what
+    /// was deleted. Below `holes` it may have a value and not yet its tombstone (K7).
+    pub(super) fn shows_as_follower(&self, log: &Log) -> bool {
+        self.is_held
+            && !self.is_being_mended
+            && self.replica.follows_with_seat()
+            && log.committed_end() >= log.bounds().holes
+    }
+
+    /// Whether the metadata that it has are the newest.
+    pub(super) fn has_controller(&self) -> bool {
+        self.presence.contacts.borrow().has_controller(self.presence.io.now())
+    }
+
     pub(super) fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    /// The committed offsets that it is known to lack.
+    pub(super) fn lag(&self, log: &Log) -> i64 {
+        if self.replica.leads() { 0 } else { (self.leaders_high_watermark - log.log_end_offset()).max(0) }
     }
 
     pub(super) fn has_followers(&self) -> bool {
@@ -184,6 +209,7 @@ impl Shard {
                 followers: Vec::new(),
                 in_sync: None,
                 upstream: None,
+                leaders_high_watermark: 0,
             })
         });
         if it.is_being_mended {
@@ -209,9 +235,17 @@ impl Shard {
         it.followers = followers.filter_map(link).collect();
         // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
         let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
+        // A voter that has gone on alone may have missed the reassignment that has brought it here: then no other has these records.
+        let may_be_last = log.leader_epochs().latest() < Some(state.unclean_epoch) && state.unclean_epoch != NO_EPOCH;
+        if is_taken_away && may_be_last && epoch_before.is_none() {
+            tracing::warn!(
+                partition = &*partition.name,
+                "this is no replica, and keeps what it has from before an unclean election"
+            );
+        }
         drop(log);
         partition.log.borrow_mut().keep_unflushed(!it.followers.is_empty());
-        if is_taken_away {
+        if is_taken_away && !may_be_last {
             self.begin_to_mend(id, it, Mending::Empty(0));
         }
         self.follow_up(partition);
@@ -269,9 +303,9 @@ impl Shard {
             }
         }
         partition.log.borrow_mut().set_high_watermark(high_watermark);
-        if leads_in.is_some() && partition.committed_end() > committed_before {
+        if partition.committed_end() > committed_before {
             partition.on_committed();
-            self.coordinators.settle(id, partition.committed_end());
+            leads_in.into_iter().for_each(|_| self.coordinators.settle(id, partition.committed_end()));
         }
         if leads_in.is_some() && lacks_replicas {
             partition.refuse_uncommitted(ErrorCode::NotEnoughReplicasAfterAppend);

@@ -1,6 +1,6 @@
 //! All that is at rest is read once in `log.scrub.interval.ms`, evenly, behind everything else.
 //!
-//! A range that is damaged is told in the log and in a figure; whoever reads there is answered CORRUPT_MESSAGE, and all others
+//! A range that is damaged, and that no other replica makes up for, is told in the log and in a figure; whoever reads there is answered CORRUPT_MESSAGE, and all others
 //! as always. What a look is, [`crate::log::scrub`] says.
 
 use std::collections::BTreeMap;
@@ -14,6 +14,7 @@ use crate::io::{Instant, Pace, seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
 use crate::log::drain::SharedLog;
+use crate::log::repair::{self, Finding};
 use crate::log::scrub::{self, Looked};
 
 /// What the last look at each log has found.
@@ -85,7 +86,10 @@ impl Shard {
         let (mut found, mut offset) = (Vec::new(), log.borrow().log_start_offset());
         while !self.is_over() && !log.borrow().is_deleted() {
             match scrub::look(&self.io, &self.opened, log, offset).await {
-                Ok(Some(Looked { next_offset, bytes, damaged })) => {
+                Ok(Some(Looked { next_offset, bytes, mut damaged })) => {
+                    if self.cluster.is_some() && !damaged.is_empty() {
+                        damaged = self.repair_all(log, damaged).await;
+                    }
                     for range in &damaged {
                         tracing::error!(partition = %log.borrow().id, ?range, "records at rest are damaged: who reads them is told so");
                     }
@@ -103,6 +107,23 @@ impl Shard {
             }
         }
         found
+    }
+
+    /// Gives those that stay damaged.
+    async fn repair_all(&self, log: &SharedLog, damaged: Vec<Range<i64>>) -> Vec<Range<i64>> {
+        let (id, mut left) = (log.borrow().id, Vec::new());
+        for mut range in damaged {
+            // A file that is gone is one range of many runs.
+            while !range.is_empty() {
+                self.have_repaired(id, range.start).await;
+                let Ok(Finding::Whole(run)) = repair::examine(&self.io, &self.opened, log, range.start).await else {
+                    break;
+                };
+                range.start = run.end_offset;
+            }
+            left.extend((!range.is_empty()).then_some(range));
+        }
+        left
     }
 
     fn note_unread(&self, log: &SharedLog, error: &io::Error) {

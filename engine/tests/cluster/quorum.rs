@@ -17,6 +17,7 @@ use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
 use engine::metadata::{MetadataImage, Settings};
 use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
+use engine::quorum::rescue;
 
 use crate::chance::Chance;
 use crate::{failing, ms, seeds};
@@ -91,7 +92,7 @@ impl Cluster {
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
             timing: Timing::default(),
             bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },
-            snapshot_after_bytes: Some(500).filter(|_| self.world.seed() % 2 == 0),
+            snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
         };
         let endpoints =
             vec![Endpoint { listener: CLUSTER_LISTENER.to_owned(), host: own.ip().to_string(), port: PORT }];
@@ -538,4 +539,29 @@ fn planted_bugs_are_found() {
         live,
         &[("power loss", scenario), ("sent again", a_request_that_is_sent_again_is_decided_once)],
     );
+}
+
+#[test]
+fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
+    let mut cluster = Cluster::new(1, 3, Faults::none());
+    (0..3).for_each(|id| cluster.start(id));
+    let (machine, founder) = (cluster.nodes[0].machine, cluster.nodes[0].member.clone());
+    cluster.world.block_on(machine, |_| async move { founder.joined().await });
+    (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
+    let abandon = |cluster: &Cluster| {
+        cluster.world.start(machine, 1, |_| std::future::pending::<()>());
+        let result =
+            cluster.world.block_on(machine, |io| async move { rescue::abandon_founding(&io, "/a".as_ref()).await });
+        cluster.world.crash(machine, CrashKind::PowerLoss);
+        result.map_err(|error| error.to_string())
+    };
+    assert!(abandon(&cluster).expect_err("the others may come back").contains("may still succeed"));
+    (1..3).for_each(|id| cluster.nodes[id].directory = "/b".to_owned());
+    (0..3).for_each(|id| cluster.start(id));
+    cluster.world.run_for(ms(5_000));
+    assert_eq!(cluster.active(), None);
+    cluster.world.crash(machine, CrashKind::PowerLoss);
+    assert_eq!(abandon(&cluster), Ok(()));
+    cluster.start(0);
+    cluster.wait_for("a cluster", ms(5_000), Cluster::is_whole);
 }

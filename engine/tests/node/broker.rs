@@ -107,7 +107,14 @@ impl Broker {
     /// A reader of a partition who has no wishes.
     pub(crate) fn from(&self, partition: i32, offset: i64) -> ReadFrom {
         let id = self.id(partition);
-        ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes: 1 << 20 }
+        ReadFrom {
+            id,
+            current_leader_epoch: -1,
+            last_fetched_epoch: -1,
+            offset,
+            max_bytes: 1 << 20,
+            of_any_replica: false,
+        }
     }
 
     /// Reads partitions that have the same owner.
@@ -143,7 +150,7 @@ impl Broker {
     /// The offset of a time, or of one of Kafka's names for offsets.
     pub(crate) fn offset_at(&self, partition: i32, timestamp: i64, read_committed: bool) -> ListedOffset {
         let id = self.id(partition);
-        let part = ListOffset { id, current_leader_epoch: -1, timestamp, read_committed };
+        let part = ListOffset { id, current_leader_epoch: -1, timestamp, read_committed, of_any_replica: false };
         match self.ask_shard(owner(id, self.core.shards()), Request::ListOffsets(vec![part])) {
             Reply::ListOffsets(mut listed) => listed.remove(0),
             other => panic!("not the answer: {other:?}"),

@@ -239,7 +239,13 @@ async fn make_topics(core: &Core) {
 }
 
 async fn ends(core: &Core, id: PartitionId) -> (i64, i64) {
-    let part = |read_committed| ListOffset { id, current_leader_epoch: -1, timestamp: -1, read_committed };
+    let part = |read_committed| ListOffset {
+        id,
+        current_leader_epoch: -1,
+        timestamp: -1,
+        read_committed,
+        of_any_replica: false,
+    };
     let request = Request::ListOffsets(vec![part(true), part(false)]);
     let Some(Reply::ListOffsets(listed)) = core.request(owner(id, core.shards()), request).await else {
         panic!("a running node answers");
@@ -256,7 +262,14 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
         assert_eq!(last_stable_offset, high_watermark, "every transaction of {partition} has ended");
         let (mut values, mut offset) = (BTreeMap::new(), 0);
         while offset < high_watermark {
-            let from = ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes: 1000 };
+            let from = ReadFrom {
+                id,
+                current_leader_epoch: -1,
+                last_fetched_epoch: -1,
+                offset,
+                max_bytes: 1000,
+                of_any_replica: false,
+            };
             let read =
                 Request::Read(Read { read_committed: true, max_bytes: 1000, first_whole: true, parts: vec![from] });
             let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), read).await else {

@@ -37,6 +37,8 @@ use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 use crate::quota::Kind;
 
+/// From this version on followers answer too (KIP-392).
+const OF_ANY_REPLICA: i16 = 11;
 /// From this version on topics are named by id.
 const BY_ID: i16 = 13;
 /// From this version on the answer says where the leaders are (KIP-951).
@@ -137,6 +139,8 @@ struct Part {
     result: ReadPart,
     /// Bytes that there are, also when they are not held while more is waited for.
     seen: usize,
+    /// The follower in the client's rack.
+    nearer: Option<i32>,
 }
 
 impl Part {
@@ -154,13 +158,23 @@ impl Part {
         last.is_some_and(|batch| batch.last_offset() + 1 < end)
     }
 
+    /// Where the client is to read instead: a follower in sync has all that is committed.
+    fn preferred_replica(&self) -> Option<i32> {
+        self.nearer.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
+    }
+
+    /// Whether the client has to hear of it, with or without records.
+    fn is_urgent(&self) -> bool {
+        self.result.diverging_epoch.is_some() || self.preferred_replica().is_some()
+    }
+
     fn shown(&self) -> Shown {
         Shown {
             error: self.result.error,
             high_watermark: self.result.high_watermark,
             log_start_offset: self.result.log_start_offset,
             bytes: self.bytes(),
-            urgent: self.result.diverging_epoch.is_some(),
+            urgent: self.is_urgent(),
         }
     }
 }
@@ -187,6 +201,7 @@ impl<'a> Gathering<'a> {
         fetch: &fetch_session::Fetch,
     ) -> Gathering<'a> {
         let image = broker.image();
+        let rack = Some(&*request.rack_id).filter(|rack| broker.limits.reads_by_rack && !rack.is_empty());
         let mut fan = Fan::new(broker);
         let mut parts = Vec::with_capacity(fetch.wanted.len());
         let pace = Pace::new(broker.io());
@@ -194,10 +209,12 @@ impl<'a> Gathering<'a> {
             pace.spend(1).await;
             let id = find(broker, call, &image, key);
             if let Ok(id) = id {
-                fan.add(id, parts.len(), read_from(id, wanted));
+                fan.add(id, parts.len(), read_from(id, wanted, call.version));
             }
-            parts.push(Part { id, result: failed(id.err().unwrap_or(ErrorCode::None)), seen: 0 });
+            let nearer = id.ok().zip(rack).and_then(|(id, rack)| follower_in(rack, broker, &image, id));
+            parts.push(Part { id, result: failed(id.err().unwrap_or(ErrorCode::None)), seen: 0, nearer });
         }
+        keep_who_comes_back(call, fetch, &mut parts);
         let groups = fan.into_groups();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes);
         // More than the quota's windows hold could never be within it.
@@ -257,6 +274,9 @@ impl<'a> Gathering<'a> {
         for (place, result) in places.iter().zip(results) {
             let part = &mut self.parts[*place];
             part.result = result;
+            if part.nearer.is_some() {
+                (part.result.records, part.result.aborted_transactions) = (Vec::new(), Vec::new());
+            }
             part.seen = part.bytes();
         }
         Ok(())
@@ -287,7 +307,7 @@ impl<'a> Gathering<'a> {
     fn is_enough(&self) -> bool {
         // Of partitions that there are not the client hears when the rest is answered, as with Kafka: it asks again at once.
         let is_refused = |part: &Part| part.id.is_ok() && part.result.error != ErrorCode::None;
-        let urgent = |part: &Part| is_refused(part) || part.result.diverging_epoch.is_some();
+        let urgent = |part: &Part| is_refused(part) || part.is_urgent();
         let is_cut = |part: &Part| part.is_cut(self.read_committed);
         self.groups.is_empty()
             || self.parts.iter().any(urgent)
@@ -432,12 +452,34 @@ fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey)
         TopicKey::Id(id) => image.topics.get(id).ok_or(ErrorCode::UnknownTopicId)?,
     };
     may_read(&topic.name)?;
-    route::find_partition(broker, topic, key.partition)
+    route::partition_state(topic, key.partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok(PartitionId { topic_id: topic.id, partition: key.partition })
 }
 
-fn read_from(id: PartitionId, wanted: &Wanted) -> ReadFrom {
+/// A follower in sync in that rack, if this broker leads and stands in another (Kafka's `RackAwareReplicaSelector`).
+fn follower_in(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId) -> Option<i32> {
+    let is_in_rack = |id: &i32| image.brokers.get(id).is_some_and(|it| it.rack.as_deref() == Some(rack));
+    let state = image.partition(id.topic_id, id.partition)?;
+    let is_far = state.leader == broker.node_id() && !is_in_rack(&state.leader);
+    state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
+}
+
+/// A client that asks again for just what it was sent away with has not got that from the followers.
+fn keep_who_comes_back(call: &Call, fetch: &fetch_session::Fetch, parts: &mut [Part]) {
+    let of_part = |(part, (_, wanted)): (&Part, &(PartitionKey, Wanted))| {
+        let id = part.nearer.and(part.id.ok())?;
+        Some(crc32c::crc32c(&[&id.topic_id.0[..], &id.partition.to_le_bytes(), &wanted.offset.to_le_bytes()].concat()))
+    };
+    let sum = parts.iter().zip(&fetch.wanted).filter_map(of_part).reduce(u32::wrapping_add);
+    if sum.is_some_and(|sum| call.client.sent_away.replace(sum) == sum) {
+        parts.iter_mut().for_each(|part| part.nearer = None);
+    }
+}
+
+fn read_from(id: PartitionId, wanted: &Wanted, version: i16) -> ReadFrom {
     ReadFrom {
         id,
+        of_any_replica: version >= OF_ANY_REPLICA,
         current_leader_epoch: wanted.current_leader_epoch,
         last_fetched_epoch: wanted.last_fetched_epoch,
         offset: wanted.offset,
@@ -463,7 +505,7 @@ fn partition_data(
     version: i16,
     leaders: &mut Leaders<'_>,
 ) -> PartitionData<'static> {
-    let result = &mut part.result;
+    let (preferred_read_replica, result) = (part.preferred_replica().unwrap_or(-1), &mut part.result);
     let aborted = |(producer_id, first_offset): &(i64, i64)| AbortedTransaction {
         producer_id: *producer_id,
         first_offset: *first_offset,
@@ -476,6 +518,7 @@ fn partition_data(
         high_watermark: result.high_watermark,
         last_stable_offset: result.last_stable_offset,
         log_start_offset: result.log_start_offset,
+        preferred_read_replica,
         aborted_transactions: lists_aborted.then(|| result.aborted_transactions.iter().map(aborted).collect()),
         records: Some(Records::Chunks(std::mem::take(&mut result.records))),
         ..Default::default()

@@ -94,17 +94,17 @@ pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     let pace = Pace::new(broker.io());
     for sizes in sizes {
         let Some(Reply::LogSizes(sizes)) = sizes.await else { return Err(HangUp::Stopping) };
-        for LogSize { id, bytes, data_dir, copy } in sizes {
+        for LogSize { id, bytes, offset_lag, data_dir, copy } in sizes {
             pace.spend(1).await;
             let Some(topic) = image.topics.get(&id.topic_id) else { continue };
             let is_wanted = |wanted: &BTreeSet<_>| wanted.contains(&(topic.name.as_str(), id.partition));
             if wanted.as_ref().is_none_or(is_wanted) {
                 let mut show = |dir: usize, partition| by_dir[dir].entry(&topic.name).or_default().push(partition);
-                show(data_dir, described(id, bytes));
+                show(data_dir, described(id, bytes, offset_lag));
                 if let Some(LogCopy { data_dir, bytes, offset_lag }) = copy {
                     show(
                         data_dir,
-                        DescribeLogDirsPartition { offset_lag, is_future_key: true, ..described(id, bytes) },
+                        DescribeLogDirsPartition { is_future_key: true, ..described(id, bytes, offset_lag) },
                     );
                 }
             }
@@ -124,11 +124,11 @@ pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     call.answer(&DescribeLogDirsResponse { results, ..Default::default() })
 }
 
-fn described(id: PartitionId, size: u64) -> DescribeLogDirsPartition {
+fn described(id: PartitionId, size: u64, offset_lag: i64) -> DescribeLogDirsPartition {
     DescribeLogDirsPartition {
         partition_index: id.partition,
         partition_size: i64::try_from(size).unwrap_or(i64::MAX),
-        offset_lag: 0,
+        offset_lag,
         is_future_key: false,
     }
 }

@@ -22,6 +22,8 @@ use crate::call::{Answer, Call, HangUp};
 
 /// Asks for the record with the greatest timestamp, in place of a time.
 const GREATEST_TIMESTAMP: i64 = -3;
+/// Who calls itself so is answered by followers too.
+const DEBUGGING_REPLICA: i32 = -2;
 
 /// Offsets by time, or by one of the names below.
 ///
@@ -29,7 +31,7 @@ const GREATEST_TIMESTAMP: i64 = -3;
 /// If the request cannot be read, or the node stops.
 pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ListOffsetsRequest<'_> = call.decode()?;
-    let read_committed = request.isolation_level == 1;
+    let (read_committed, of_any_replica) = (request.isolation_level == 1, request.replica_id == DEBUGGING_REPLICA);
     let named = request
         .topics
         .iter()
@@ -46,11 +48,15 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                 check_timestamp(asked.timestamp, call.version)?;
                 let once = counts[&(&*topic.name, asked.partition_index)] == 1;
                 once.then_some(()).ok_or(ErrorCode::InvalidRequest)?;
-                route::find(broker, &image, &topic.name, asked.partition_index)
+                route::find_anywhere(&image, &topic.name, asked.partition_index).map(|(id, _)| id)
             });
             if let Ok(id) = found {
                 let (current_leader_epoch, timestamp) = (asked.current_leader_epoch, asked.timestamp);
-                fan.add(id, listed.len(), ListOffset { id, current_leader_epoch, timestamp, read_committed });
+                fan.add(
+                    id,
+                    listed.len(),
+                    ListOffset { id, current_leader_epoch, timestamp, read_committed, of_any_replica },
+                );
             }
             let error = found.err().unwrap_or(ErrorCode::None);
             listed.push(ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 });
@@ -107,7 +113,7 @@ pub async fn for_leader_epoch(broker: &Rc<Broker>, call: &Call) -> Result<Answer
         for asked in &topic.partitions {
             pace.spend(1).await;
             let found = authorize(broker, call, Operation::Describe, Resource::Topic(&topic.topic))
-                .and_then(|()| route::find(broker, &image, &topic.topic, asked.partition));
+                .and_then(|()| route::find_anywhere(&image, &topic.topic, asked.partition).map(|(id, _)| id));
             if let Ok(id) = found {
                 let (current_leader_epoch, leader_epoch) = (asked.current_leader_epoch, asked.leader_epoch);
                 fan.add(id, ended.len(), EpochEnd { id, current_leader_epoch, leader_epoch });

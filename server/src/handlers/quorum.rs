@@ -22,7 +22,7 @@ use crate::call::{Answer, Call, HangUp};
 use crate::config::host_and_port;
 
 /// The name under which the metadata log is asked for.
-const METADATA_TOPIC: &str = "__cluster_metadata";
+pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// The longest name of a host (RFC 1035).
 const MOST_HOST_BYTES: usize = 255;

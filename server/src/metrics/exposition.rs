@@ -173,6 +173,8 @@ impl Text<'_> {
         self.counter("corelog_replication_sent_bytes_total", help, |core| &core.replication.sent_bytes);
         let help = "Bytes of batches received from leaders.";
         self.counter("corelog_replication_received_bytes_total", help, |core| &core.replication.received_bytes);
+        let help = "Damaged runs that were written again from another replica.";
+        self.counter("corelog_repaired_runs_total", help, |core| &core.replication.repaired_runs);
     }
 
     fn connections(&mut self) {

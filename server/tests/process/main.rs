@@ -7,6 +7,7 @@
 mod bad_input;
 mod broker;
 mod client;
+mod cluster;
 mod disk_faults;
 mod few_descriptors;
 mod first_checkpoint;

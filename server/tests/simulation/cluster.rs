@@ -116,7 +116,7 @@ pub(crate) struct Broker {
     pub(crate) world: Rc<World>,
     /// The machine.
     pub(crate) broker: NodeId,
-    node_id: i32,
+    pub node_id: i32,
     pub(crate) address: SocketAddr,
     layout: RefCell<Layout>,
     cluster: RefCell<Option<ClusterConfig>>,

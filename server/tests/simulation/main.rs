@@ -81,6 +81,8 @@ const THREE: Kind = Kind {
 };
 /// One of five.
 const FIVE: Kind = Kind { test: "five_brokers_keep_what_they_acknowledge", live: replicated::live_of_five, ..THREE };
+/// Flipped bits on one of three.
+const REPAIRS: Kind = Kind { test: "damage_on_one_replica_is_repaired", live: replicated::live_of_damage, ..THREE };
 /// Transactions and offsets on three.
 const MOVING_COORDINATORS: Kind = Kind {
     test: "three_brokers_keep_transactions_and_offsets",
@@ -149,6 +151,11 @@ fn coordinators_keep_their_word() {
 #[test]
 fn three_brokers_keep_what_they_acknowledge() {
     keeps_its_promises(THREE, 24);
+}
+
+#[test]
+fn damage_on_one_replica_is_repaired() {
+    keeps_its_promises(REPAIRS, 4);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine::planted::{Bug, plant};
 
 use crate::report::{Kind, judge};
-use crate::{COORDINATORS, RECORDS, setting};
+use crate::{COORDINATORS, RECORDS, THREE, setting};
 
 /// They need groups or transactions: for the workload that has them.
 const OF_COORDINATORS: [Bug; 7] = [
@@ -89,10 +89,10 @@ fn planted_bugs_are_found() {
     let mut missed = Vec::new();
     let bugs: Vec<Bug> = match &only {
         Some(only) => {
-            let all = Bug::OF_BROKERS.into_iter().chain(Bug::OF_LOGS);
+            let all = Bug::OF_BROKERS.into_iter().chain(Bug::OF_LOGS).chain(Bug::OF_CLUSTERS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
-        None => Bug::OF_BROKERS.to_vec(),
+        None => [&Bug::OF_BROKERS[..], &Bug::OF_CLUSTERS].concat(),
     };
     for bug in bugs {
         let every = OF_INJECTION.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
@@ -114,7 +114,13 @@ fn planted_bugs_are_found() {
             continue;
         }
         let seeds = if bug == RARE { 10 * seeds } else { seeds };
-        let kind = if OF_COORDINATORS.contains(&bug) { COORDINATORS } else { RECORDS };
+        let kind = if OF_COORDINATORS.contains(&bug) {
+            COORDINATORS
+        } else if Bug::OF_CLUSTERS.contains(&bug) {
+            THREE
+        } else {
+            RECORDS
+        };
         let (found, what) = match OF_UNEVEN.contains(&bug) {
             true => crate::uneven::found(bug, seeds),
             false => found_by(kind, Some(bug), seeds, threads),

@@ -4,6 +4,7 @@
 //! [`known`]. In peace each replica of each partition is made its leader in turn, and has to show all of that.
 
 mod atomic;
+mod damage;
 mod known;
 mod load;
 mod nemesis;
@@ -11,6 +12,7 @@ mod router;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,6 +23,8 @@ use engine::io::sim::{Faults, World};
 use crate::chance::Chance;
 use crate::cluster::{Cluster, Layout};
 use crate::seed::Outcome;
+pub(crate) use damage::live_of_damage;
+use known::Topic;
 use load::Clients;
 use nemesis::Nemesis;
 
@@ -51,16 +55,13 @@ pub(crate) fn live_of_coordinators(seed: u64) -> Outcome {
 
 fn live(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     let mut chance = Chance::new(seed, 0);
-    let world = World::new(seed, Faults::swarm(seed, false));
-    let cluster = Cluster::of(world, (0..count).map(|_| (layout(&mut chance), Rc::new(Cell::new(false)))).collect());
-    crate::log_time_of(&cluster.world);
+    let mut faults = Faults::swarm(seed, false);
+    crate::seed::draw_lacks(seed, &mut faults);
+    let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| layout(&mut chance)).collect());
     cluster.tie_together(*chance.pick(&[3, 3, count]));
-    let clients = Clients::new(
-        seed,
-        cluster.brokers().iter().map(|broker| broker.address).collect(),
-        has_coordinators,
-        &mut chance,
-    );
+    let topics: &[Topic] = if has_coordinators { &[Topic::Atomic] } else { &[Topic::Kept, Topic::Keyed, Topic::Short] };
+    let factors = *chance.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
+    let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut chance);
     let mut nemesis = Nemesis::new(&cluster, &clients, chance);
     nemesis.begin();
     let least = if has_coordinators { LEAST_IN_TRANSACTIONS } else { LEAST_ACKNOWLEDGED };
@@ -73,18 +74,31 @@ fn live(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
         assert!(nemesis.faults < 20 * LEAST_FAULTS, "nothing is acknowledged any more: {}", nemesis.state());
     }
     nemesis.peace();
+    sweep(&cluster, &clients);
+    outcome(&cluster, &clients, nemesis)
+}
+
+fn cluster_of(world: World, layouts: Vec<Layout>) -> Cluster {
+    let cluster = Cluster::of(world, layouts.into_iter().map(|layout| (layout, Rc::new(Cell::new(false)))).collect());
+    crate::log_time_of(&cluster.world);
+    cluster
+}
+
+fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
+    cluster.brokers().iter().map(|broker| broker.address).collect()
+}
+
+fn sweep(cluster: &Cluster, clients: &Rc<Clients>) {
     for turn in 0..3 {
         let clients = clients.clone();
         cluster.world.block_on(cluster.clients, move |io| load::sweep(clients, io, turn));
     }
+}
+
+fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcome {
     let known = clients.known.take();
     Outcome {
-        summary: Summary {
-            acknowledged: known.acknowledged,
-            read: known.read,
-            sent: known.acknowledged,
-            ..Summary::default()
-        },
+        summary: Summary { acknowledged: known.acknowledged, read: known.read, sent: known.acknowledged },
         crashes: nemesis.crashes,
         starts: nemesis.starts,
         coverage: cluster.world.coverage(),

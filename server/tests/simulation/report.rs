@@ -127,6 +127,7 @@ impl Report {
     /// Whether the workload's seeds meet the class.
     fn expects(&self, class: FaultClass) -> bool {
         match class {
+            _ if self.kind.test == crate::REPAIRS.test => class == FaultClass::BitFlip,
             FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.damages,
             FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.damages,
             FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.damages,

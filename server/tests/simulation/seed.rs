@@ -111,11 +111,7 @@ pub(crate) fn draw_faults(seed: u64, damage: bool, chance: &mut Chance, ready: R
     let more_damage = *chance.pick(&[1.0, 5.0, 25.0]);
     faults.lost_write *= more_damage;
     faults.misdirected_write *= more_damage;
-    if setting("LACKS").unwrap_or(LACKS) == 1 {
-        let mut lacks = Chance::new(seed, STREAM_OF_LACKS);
-        faults.no_descriptors = if lacks.one_in(3) { 0.02 * lacks.below(100) as f64 / 100.0 } else { 0.0 };
-        faults.no_memory = if lacks.one_in(3) { 0.001 * lacks.below(100) as f64 / 100.0 } else { 0.0 };
-    }
+    draw_lacks(seed, &mut faults);
     // A block of a segment costs far more records than one of a journal.
     let spares_segments = Chance::new(seed, STREAM_OF_HARM + 1).one_in(2);
     let spared = move |path: &Path| spares_segments && path.extension().is_some_and(|extension| extension == "log");
@@ -134,6 +130,15 @@ pub(crate) fn draw_faults(seed: u64, damage: bool, chance: &mut Chance, ready: R
         *rate *= more;
     }
     faults
+}
+
+/// Adds lacks of descriptors and of memory, in some seeds.
+pub(crate) fn draw_lacks(seed: u64, faults: &mut Faults) {
+    if setting("LACKS").unwrap_or(LACKS) == 1 {
+        let mut lacks = Chance::new(seed, STREAM_OF_LACKS);
+        faults.no_descriptors = if lacks.one_in(3) { 0.02 * lacks.below(100) as f64 / 100.0 } else { 0.0 };
+        faults.no_memory = if lacks.one_in(3) { 0.001 * lacks.below(100) as f64 / 100.0 } else { 0.0 };
+    }
 }
 
 /// What is kept twice is damaged in one of its copies: both together only say that the broker must not start. Journals

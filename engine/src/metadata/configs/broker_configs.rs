@@ -29,6 +29,8 @@ pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.Stan
 
 /// The one value of `metric.reporters`: no other class is there.
 const JMX_REPORTER: &str = "org.apache.kafka.common.metrics.JmxReporter";
+/// The one value of `replica.selector.class`.
+const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 /// The one value of `principal.builder.class`.
 const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
 
@@ -224,11 +226,16 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("remote.log.reader.threads", T::Int, Some("10"), V::AtLeast(1), Dynamic),
     def("remote.log.storage.system.enable", T::Boolean, Some("false"), V::Any, Fixed),
     def("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
+    def("replica.fetch.backoff.ms", T::Int, Some("1000"), V::AtLeast(0), Fixed),
     def("replica.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(0), Fixed),
     def("replica.fetch.min.bytes", T::Int, Some("1"), V::Any, Fixed),
     def("replica.fetch.response.max.bytes", T::Int, Some("10485760"), V::AtLeast(0), Fixed),
     def("replica.fetch.wait.max.ms", T::Int, Some("500"), V::Any, Fixed),
+    def("replica.high.watermark.checkpoint.interval.ms", T::Long, Some("5000"), V::Any, Fixed),
     def("replica.lag.time.max.ms", T::Long, Some("30000"), V::Any, Fixed),
+    def("replica.selector.class", T::String, None, V::OneOf(&[RACK_AWARE_SELECTOR]), Fixed),
+    def("replica.socket.receive.buffer.bytes", T::Int, Some("65536"), V::Any, Fixed),
+    def("replica.socket.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
     def("request.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
     def("sasl.enabled.mechanisms", T::List, Some("GSSAPI"), V::Any, PerBroker),
     def("sasl.kerberos.kinit.cmd", T::String, Some("/usr/bin/kinit"), V::Any, PerBroker),

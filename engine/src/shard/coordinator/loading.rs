@@ -23,6 +23,8 @@ use crate::shard::partition::Partition;
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
 /// How long a load pauses that cannot read the log.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
+/// For so long damage waits for another replica to repair it.
+const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
 /// After so many tries it goes on without a segment whose file is gone: the rest of its groups or transactions is worth more.
 const LOAD_TRIES: usize = 3;
 
@@ -92,8 +94,7 @@ impl Shard {
                 self.io.sleep(LOAD_PAUSE).await;
                 continue;
             }
-            let read =
-                reader::read(&self.io, &log, &self.opened, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
+            let read = self.read_log(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
             match read.await {
                 // What was given up meanwhile may have lain before what it found.
                 _ if log.borrow().log_start_offset() > replay.offset => {}
@@ -102,6 +103,10 @@ impl Shard {
                     chunks.iter().for_each(|chunk| replay.take(chunk));
                 }
                 Ok(Found::Batches(_) | Found::TooLarge) => self.io.sleep(LOAD_PAUSE).await,
+                // After a start of all, those that could repair it may not be up yet. What is forgotten now is given up on them too.
+                Ok(Found::Damaged) if self.io.now().since(began) < REPAIR_PATIENCE && self.has_other_replicas(id) => {
+                    self.io.sleep(LOAD_RETRY).await;
+                }
                 Ok(Found::Damaged) => {
                     let end = reader::end_of_damage(&self.io, &log, &self.opened, replay.offset).await;
                     let end = end.unwrap_or(0).max(replay.offset + 1);

@@ -208,15 +208,25 @@ impl Shard {
     /// Asks the shard that leads a partition, on whichever broker. There is no reply if none does, or if the connection ends: what was
     /// asked may have been done all the same.
     pub(crate) fn ask_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        let (image, (sender, receiver)) = (self.image(), local::oneshot());
-        let leader = image.partition(id.topic_id, id.partition).map(|state| state.leader);
-        let Some(cluster) = self.cluster.as_ref().filter(|cluster| leader != Some(cluster.own.node_id)) else {
-            return self.ask(owner(id, self.shards), request);
-        };
-        if let Some(link) = leader.and_then(|leader| self.link_for(&image, leader, id)) {
+        let leader = self.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
+        match self.cluster.is_none() || leader == self.settings.node_id {
+            true => self.ask(owner(id, self.shards), request),
+            false => self.ask_broker(leader, id, request),
+        }
+    }
+
+    /// Asks the shard of another broker that a partition belongs to.
+    pub(super) fn ask_broker(
+        self: &Rc<Shard>,
+        broker: i32,
+        id: PartitionId,
+        request: Request,
+    ) -> local::Receiver<Reply> {
+        let (sender, receiver) = local::oneshot();
+        if let Some(link) = self.link_for(&self.image(), broker, id) {
             link.last_number.update(|number| number + 1);
             link.asked.borrow_mut().insert(link.last_number.get(), sender);
-            link.outbox.push(cluster.own, &Frame::Question(link.last_number.get(), Question::of(request)));
+            link.outbox.push(self.cluster().own, &Frame::Question(link.last_number.get(), Question::of(request)));
         }
         receiver
     }

@@ -1,6 +1,9 @@
 //! Those requests to a shard that may come from another broker, and their replies, as they travel.
 //!
-//! They are what Kafka's brokers ask each other by WriteTxnMarkers, AddPartitionsToTxn and the APIs of share groups' state.
+//! They are what Kafka's brokers ask each other by WriteTxnMarkers, AddPartitionsToTxn and the APIs of share groups' state; and for a
+//! run to repair one's own with.
+
+use bytes::Bytes;
 
 use crate::coordinator::share_state::{
     ShareAction, SharePartitionKey, ShareRead, ShareRefusal, ShareReply, ShareRequest, ShareSummary,
@@ -14,7 +17,7 @@ use crate::metadata::MetadataImage;
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
-use crate::shard::message::{EndTransactionMarker, MarkerPart, Reply, Request, SharesOf};
+use crate::shard::message::{EndTransactionMarker, MarkerPart, Reply, Request, RunOf, SharesOf};
 
 /// See the module.
 pub(super) enum Question {
@@ -29,12 +32,14 @@ pub(super) enum Question {
     },
     ShareState(PartitionId, ShareRequest),
     ShareForget(SharesOf),
+    CopyRun(RunOf),
 }
 variants!(Question {
     1 => WriteMarkers(parts),
     2 => AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
     3 => ShareState(at, request),
     4 => ShareForget(of),
+    5 => CopyRun(run),
 });
 
 /// The reply to one.
@@ -44,6 +49,7 @@ pub(super) enum Verdict {
     ShareState(ShareReply),
     Refused(ErrorCode),
     ShareForget,
+    CopyRun(Vec<Bytes>),
 }
 variants!(Verdict {
     1 => WriteMarkers(errors),
@@ -51,6 +57,7 @@ variants!(Verdict {
     3 => ShareState(reply),
     4 => Refused(error),
     5 => ShareForget,
+    6 => CopyRun(chunks),
 });
 
 impl Question {
@@ -71,6 +78,7 @@ impl Question {
             ) => Question::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
             Request::Coordinate(at, coordinator::Request::Share(request)) => Question::ShareState(at, request),
             Request::ShareForget(of) => Question::ShareForget(of),
+            Request::CopyRun(run) => Question::CopyRun(run),
             other => unreachable!("no other broker is asked {other:?}"),
         }
     }
@@ -94,6 +102,7 @@ impl Question {
             }
             Question::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
             Question::ShareForget(of) => Request::ShareForget(of),
+            Question::CopyRun(run) => Request::CopyRun(run),
         })
     }
 }
@@ -108,6 +117,7 @@ impl Verdict {
             Reply::Coordinate(coordinator::Reply::Share(reply)) => Verdict::ShareState(reply),
             Reply::Coordinate(coordinator::Reply::Refused(error)) => Verdict::Refused(error),
             Reply::ShareForget => Verdict::ShareForget,
+            Reply::CopyRun(chunks) => Verdict::CopyRun(chunks),
             other => unreachable!("no question has the reply {other:?}"),
         }
     }
@@ -121,6 +131,7 @@ impl Verdict {
             Verdict::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
             Verdict::Refused(error) => Reply::Coordinate(coordinator::Reply::Refused(error)),
             Verdict::ShareForget => Reply::ShareForget,
+            Verdict::CopyRun(chunks) => Reply::CopyRun(chunks),
         }
     }
 }
@@ -128,6 +139,7 @@ impl Verdict {
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });
+fields!(RunOf { id, base_offset, end_offset, bytes });
 fields!(SharesOf { group, ids });
 fields!(ShareRequest { key, action });
 fields!(SharePartitionKey { group, topic_id, partition });

@@ -12,7 +12,7 @@ use super::links::{Frame, Link};
 use super::view;
 use crate::io::{BYTES_PER_COST, Pace};
 use crate::log::PartitionId;
-use crate::log::reader::{self, Found};
+use crate::log::reader::Found;
 use crate::record::batch::batches;
 use crate::replication::Process;
 use crate::replication::message::{Answer, Append, Message};
@@ -143,7 +143,7 @@ impl Shard {
         let rate = (rate as f64 / self.shards as f64).max(1.0);
         let most =
             if is_throttled { PIECE_BYTES.min((rate * THROTTLE_STEP.as_secs_f64()) as usize) } else { PIECE_BYTES };
-        let found = reader::read(&self.io, &log, &self.opened, offsets.start, end, most, true).await;
+        let found = self.read_log(&log, offsets.start, end, most, true).await;
         let is_same = self.partitions.borrow().get(&id).is_some_and(|it| it.leads_in() == epoch);
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {

@@ -82,7 +82,7 @@ impl Shard {
         let step = it.replica.on_append(upstream.broker(), append, view(&log));
         drop(log);
         if it.replica.leader() == Some(upstream.broker()) {
-            it.upstream = Some(upstream.clone());
+            (it.upstream, it.leaders_high_watermark) = (Some(upstream.clone()), append.high_watermark);
         }
         let mut mend = |mending| {
             self.begin_to_mend(id, it, mending);

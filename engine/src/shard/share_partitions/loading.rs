@@ -65,7 +65,13 @@ impl Shard {
             None if reset == "earliest" => -2,
             None => -1,
         };
-        let part = |timestamp| ListOffset { id, current_leader_epoch: -1, timestamp, read_committed: false };
+        let part = |timestamp| ListOffset {
+            id,
+            current_leader_epoch: -1,
+            timestamp,
+            read_committed: false,
+            of_any_replica: false,
+        };
         let listed = self.list_offset(&part(timestamp)).await;
         match listed.error {
             // Nothing is as young: what comes next is.

@@ -41,7 +41,7 @@ pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) 
     let mut writer = Writer {
         router,
         id: format!("writer-{number}"),
-        bumps_epoch: number % 2 == 0,
+        bumps_epoch: number.is_multiple_of(2),
         coordinator: 0,
         producer: (-1, -1),
         sequence: 0,
@@ -202,7 +202,7 @@ async fn commit_and_look(router: &mut Router, committed_offset: i64, possible: &
     let shown = shown.ok_or(Lost)?.committed_offset;
     assert!(possible.contains(&shown), "the group has the offset {shown}, and none of {possible:?}");
     let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-    let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions, ..Default::default() }];
+    let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions }];
     possible.push(committed_offset);
     let answer = router
         .ask(coordinator, OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() }, 8)

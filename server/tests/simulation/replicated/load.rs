@@ -57,14 +57,15 @@ impl Clients {
     pub(super) fn new(
         seed: u64,
         addresses: Vec<SocketAddr>,
-        has_coordinators: bool,
+        topics: &[Topic],
+        factors: (u64, u64),
         chance: &mut Chance,
     ) -> Rc<Clients> {
         Rc::new(Clients {
             seed,
             addresses,
-            topics: if has_coordinators { vec![Topic::Atomic] } else { vec![Topic::Kept, Topic::Keyed, Topic::Short] },
-            factors: *chance.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]),
+            topics: topics.to_vec(),
+            factors,
             min_insync: chance.between(1, 2),
             pause_ms: *chance.pick(&[100, 400]),
             known: RefCell::default(),
@@ -127,6 +128,7 @@ impl Clients {
         let all = [
             ("min.insync.replicas", &*min_insync),
             ("segment.ms", "500"),
+            ("retention.ms", "-1"),
             ("message.timestamp.after.max.ms", "999999999999"),
         ];
         let config = |(name, value): &(&'static str, &str)| CreatableTopicConfig {
@@ -229,9 +231,16 @@ struct Fetched {
     high_watermark: i64,
 }
 
-/// Of `Topic::Atomic` only what is committed. `None` if the offset is given up.
-async fn fetch(clients: &Clients, router: &mut Router, place: Place, offset: i64) -> Result<Option<Fetched>, Lost> {
+/// From the leader, unless a replica is named. Of `Topic::Atomic` only what is committed. `None` if the offset is given up.
+async fn fetch(
+    clients: &Clients,
+    router: &mut Router,
+    place: Place,
+    offset: i64,
+    replica: Option<i32>,
+) -> Result<Option<Fetched>, Lost> {
     let shown = router.of(place)?;
+    let replica = replica.unwrap_or(shown.leader);
     let partition = FetchPartition {
         partition: place.1,
         current_leader_epoch: shown.epoch,
@@ -243,10 +252,13 @@ async fn fetch(clients: &Clients, router: &mut Router, place: Place, offset: i64
     let (isolation_level, least) =
         ((place.0 == Topic::Atomic).into(), clients.known.borrow().least_end(place, shown.epoch));
     let request = FetchRequest { max_wait_ms: 300, min_bytes: 1, isolation_level, topics, ..Default::default() };
-    let answer = router.ask(shown.leader, request, 17).await?;
+    let answer = router.ask(replica, request, 17).await?;
     let response: FetchResponse<'_> = answer.message();
     let told = &response.responses[0].partitions[0];
     match error(told.error_code) {
+        ErrorCode::None if replica != shown.leader => {
+            clients.known.borrow_mut().end_shown(place, shown.epoch, 0, told.high_watermark)
+        }
         ErrorCode::None => clients.known.borrow_mut().end_shown(place, shown.epoch, least, told.high_watermark),
         // A leader that does not know yet that it is replaced may lack what its successor has shown.
         ErrorCode::OffsetOutOfRange if place.0 == Topic::Short || offset > least => return Ok(None),
@@ -301,7 +313,8 @@ async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
 async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
     let mut offset = 0;
     while !clients.stopping.get() {
-        match fetch(&clients, &mut router, place, offset).await {
+        let replica = router.chance.one_in(3).then(|| router.any());
+        match fetch(&clients, &mut router, place, offset, replica).await {
             Ok(Some(fetched)) => {
                 fetched.records.iter().for_each(|(at, record)| clients.known.borrow_mut().is_at(place, *at, *record));
                 offset = fetched.next;
@@ -311,6 +324,23 @@ async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
                 offset = start_of(&mut router, place).await.unwrap_or(offset).max(offset);
             }
             Err(Lost) => router.back_off().await,
+        }
+    }
+}
+
+/// Reads all that is known so far from that replica, whether it leads or not.
+pub(super) async fn read_replica(clients: Rc<Clients>, io: Io, replica: i32) {
+    let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
+    for place in clients.places() {
+        let (mut offset, end) = (0, clients.known.borrow().end(place));
+        while offset < end {
+            assert!(io.now() < deadline, "broker {replica} does not show {place:?} from {offset} on");
+            let Ok(Some(fetched)) = fetch(&clients, &mut router, place, offset, Some(replica)).await else {
+                router.back_off().await;
+                continue;
+            };
+            fetched.records.iter().for_each(|(at, record)| clients.known.borrow_mut().is_at(place, *at, *record));
+            offset = fetched.next;
         }
     }
 }
@@ -418,7 +448,8 @@ async fn read_all(
     let start = start_of(router, place).await?;
     let (mut found, mut offset) = (Vec::new(), start);
     loop {
-        let Fetched { records, next, high_watermark } = fetch(clients, router, place, offset).await?.ok_or(Lost)?;
+        let Fetched { records, next, high_watermark } =
+            fetch(clients, router, place, offset, None).await?.ok_or(Lost)?;
         found.extend(records);
         assert!(
             high_watermark >= clients.known.borrow().end(place),

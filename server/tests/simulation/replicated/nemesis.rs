@@ -115,7 +115,7 @@ impl<'a> Nemesis<'a> {
         self.cluster.brokers().iter().for_each(Broker::give_room);
     }
 
-    fn start_all(&mut self) {
+    pub(super) fn start_all(&mut self) {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
             // Whatever else ends a process, a start would meet again.
             let is_of_disk = |why: &&String| {

@@ -1,0 +1,120 @@
+//! Ways out of a quorum that has no majority for good. An operator takes them on the metadata log of a node that is stopped.
+
+use std::io;
+use std::path::Path;
+
+use super::founding::{Founding, Identity};
+use super::raft_log::{Note, RaftLog};
+use crate::io::Io;
+use crate::metadata::brokers::{Broker, Fence, Standing};
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::{MetadataImage, MetadataRecord, random_id};
+use crate::protocol::Uuid;
+
+/// Added to epochs, to the term and to the offset: more than the lost voters can have given out unseen.
+const LEAP: i32 = 1 << 20;
+/// And to producer ids.
+const PRODUCER_ID_LEAP: i64 = 1 << 32;
+
+/// A voter that could go on alone.
+pub struct Survivor {
+    log: RaftLog,
+    identity: Identity,
+    image: MetadataImage,
+}
+
+impl Survivor {
+    /// Reads the metadata log in `directory`.
+    ///
+    /// # Errors
+    /// A sentence for the operator.
+    pub async fn open(io: &Io, directory: &Path) -> io::Result<Survivor> {
+        let (mut log, identity) = open(io, directory).await?;
+        let image = log.take_last_image()?;
+        if image.voters.get(&identity.node_id).is_none_or(|voter| voter.directory_id != identity.directory_id) {
+            return Err(io::Error::other("this node has no vote, and so not all of the metadata; take one that has"));
+        }
+        Ok(Survivor { log, identity, image })
+    }
+
+    /// Its id.
+    pub fn node_id(&self) -> i32 {
+        self.identity.node_id
+    }
+
+    /// What its entries make, committed or not: a majority may have had any of them.
+    pub fn image(&self) -> &MetadataImage {
+        &self.image
+    }
+
+    /// Makes it the one voter, in a new cluster epoch. Nodes that hear of that give up their metadata. A crash leaves it done or not.
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub async fn force_standalone(mut self, io: &Io) -> io::Result<()> {
+        for record in self.records() {
+            self.image.apply(&record).map_err(io::Error::other)?;
+        }
+        self.image.offset += i64::from(LEAP);
+        let kept = self.log.kept();
+        let cluster_id = kept.founding.as_ref().expect("a voter has a cluster").cluster_id;
+        let founding = Founding { cluster_id, voters: [(self.identity.node_id, self.identity.directory_id)].into() };
+        // Drawn, so that two survivors that are both forced know that they are two.
+        let epochs = [&kept.cluster_epochs[..], &[(io.random_u64() as u32).max(1)]].concat();
+        self.log.go_on_alone(founding, epochs, &self.image, LEAP as u64).await
+    }
+
+    fn records(&self) -> Vec<MetadataRecord> {
+        let others = self.image.voters.keys().filter(|id| **id != self.identity.node_id);
+        let mut records: Vec<_> = others.map(|id| MetadataRecord::Voter { id: *id, voter: None }).collect();
+        records.push(MetadataRecord::ProducerIds { next: self.image.next_producer_id + PRODUCER_ID_LEAP });
+        for broker in self.image.brokers.values() {
+            // It may have started again since, and then does not know this process any more.
+            let standing = Standing { fence: Some(Fence::Restarted), outlived_refusal: false };
+            let forgotten = Broker { incarnation: Uuid::ZERO, standing, ..Broker::clone(broker) };
+            records.push(MetadataRecord::RegisterBroker(forgotten));
+        }
+        for topic in self.image.topics.values() {
+            for (partition, before) in (0..).zip(&topic.partitions) {
+                let state = PartitionState {
+                    leader: NO_LEADER,
+                    leader_epoch: before.leader_epoch + LEAP,
+                    partition_epoch: before.partition_epoch + LEAP,
+                    // R22: who has a seat here may have lost it in an entry that is gone.
+                    unclean_epoch: before.leader_epoch + LEAP + 1,
+                    ..before.clone()
+                };
+                records.push(MetadataRecord::Partition { topic_id: topic.id, partition, state });
+            }
+        }
+        records
+    }
+}
+
+/// Makes a node blank again whose founding can never have a majority (rule F6 of the model `founding`).
+///
+/// # Errors
+/// A sentence for the operator: also if the node has not seen that proved.
+pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
+    let (mut log, identity) = open(io, directory).await?;
+    let refusal = match log.kept() {
+        kept if kept.founding.is_none() => "this node holds no founding",
+        kept if kept.last_index() > 0 => {
+            "this node's cluster has been at work; if its quorum is lost, see `corelog metadata force-standalone`"
+        }
+        kept if !kept.is_doomed => {
+            "this node's founding may still succeed; start all listed nodes, and it says in its log if it cannot"
+        }
+        _ => {
+            let identity = Identity { directory_id: random_id(&mut || io.random_u64()), ..identity };
+            return log.begin_anew(vec![Note::Identity(identity)]).await;
+        }
+    };
+    Err(io::Error::other(refusal))
+}
+
+async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {
+    let (log, _) = RaftLog::open(io, directory).await?;
+    let identity = log.kept().identity.clone().ok_or(io::Error::other("this is no node of a cluster"))?;
+    Ok((log, identity))
+}

@@ -1,0 +1,155 @@
+//! Damage that a read or the scrub has met is repaired from another replica, while who has met it waits.
+//!
+//! One run at a time, whoever leads: [`crate::log::repair`] knows the right bytes by their checksum.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_lite::future::or;
+
+use crate::io::fault::DiskFault;
+use crate::io::local::Bell;
+use crate::log::PartitionId;
+use crate::log::drain::SharedLog;
+use crate::log::offset_index::Run;
+use crate::log::reader::{self, Found};
+use crate::log::repair::{self, Finding};
+use crate::record::batch::batches;
+use crate::shard::Shard;
+use crate::shard::message::{Reply, Request, RunOf};
+
+/// How long one replica is given to send a run.
+const COPY_PATIENCE: Duration = Duration::from_secs(1);
+/// And how long a reader waits for a repair.
+const READER_PATIENCE: Duration = Duration::from_secs(10);
+/// More places than these do not wait: a disk that has so many is to be replaced.
+const MOST_WAITING: usize = 1_000;
+
+/// Offsets at which damage was met.
+#[derive(Default)]
+pub(super) struct Repairs {
+    wanted: RefCell<BTreeSet<(PartitionId, i64)>>,
+    /// Rings when one comes or goes.
+    bell: Bell,
+}
+
+impl Shard {
+    /// As [`reader::read`], but damage is only told if no other replica makes up for it.
+    pub(in crate::shard) async fn read_log(
+        &self,
+        log: &SharedLog,
+        offset: i64,
+        end_offset: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> io::Result<Found> {
+        let read = || reader::read(&self.io, log, &self.opened, offset, end_offset, max_bytes, at_least_one);
+        let found = read().await;
+        let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+        if self.cluster.is_none() || !(matches!(found, Ok(Found::Damaged)) || found.as_ref().is_err_and(is_lost)) {
+            return found;
+        }
+        let id = log.borrow().id;
+        Box::pin(self.have_repaired(id, offset)).await;
+        // The log may have been cut or emptied meanwhile.
+        let is_there = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
+        if is_there { Box::pin(read()).await } else { found }
+    }
+
+    /// Completes when it has been tried to repair the run that holds `offset`.
+    pub(in crate::shard) async fn have_repaired(&self, id: PartitionId, offset: i64) {
+        let Repairs { wanted, bell } = &self.cluster().repairs;
+        if wanted.borrow().len() < MOST_WAITING && wanted.borrow_mut().insert((id, offset)) {
+            bell.ring();
+        }
+        let tried = bell.until(|| (!wanted.borrow().contains(&(id, offset))).then_some(()));
+        or(tried, self.io.sleep(READER_PATIENCE)).await;
+    }
+
+    /// For ever. The places are taken in a circle: readers come back to one that cannot be repaired.
+    pub(in crate::shard) async fn keep_repairing(self: Rc<Shard>) {
+        let (Repairs { wanted, bell }, mut last) = (&self.cluster().repairs, None);
+        loop {
+            let next = || {
+                let wanted = wanted.borrow();
+                wanted.iter().find(|place| Some(**place) > last).or(wanted.first()).copied()
+            };
+            let (id, offset) = bell.until(next).await;
+            match self.repair(id, offset).await {
+                Ok(()) => {}
+                Err(error) if DiskFault::of(&error) == DiskFault::Flush => {
+                    self.failure.set("a flush failed while a segment was repaired".to_owned());
+                }
+                Err(error) => tracing::error!(partition = %id, offset, "damage cannot be repaired: {error}"),
+            }
+            wanted.borrow_mut().remove(&(id, offset));
+            last = Some((id, offset));
+            bell.ring();
+        }
+    }
+
+    async fn repair(self: &Rc<Shard>, id: PartitionId, offset: i64) -> io::Result<()> {
+        let Some(log) = self.log_to_copy(id).filter(|_| !self.is_over()) else { return Ok(()) };
+        let run = match repair::examine(&self.io, &self.opened, &log, offset).await? {
+            Finding::Whole(_) => return Ok(()),
+            Finding::NoRun => return Err(io::Error::other("no index says what was there")),
+            Finding::Damaged(run) => run,
+        };
+        let (image, own) = (self.image(), self.settings.node_id);
+        let replicas = image.partition(id.topic_id, id.partition).map(|state| state.replicas.clone());
+        let mut others: Vec<i32> = replicas.into_iter().flatten().filter(|broker| *broker != own).collect();
+        others.sort_by_key(|broker| image.is_fenced(*broker));
+        for broker in others {
+            let Some(bytes) = self.copy_from(broker, id, run).await else { continue };
+            if repair::rewrite(&self.io, (&self.opened, &self.places), &log, offset, &bytes).await? {
+                let offsets = run.base_offset..run.end_offset;
+                tracing::warn!(partition = %id, ?offsets, from = broker, "damaged records are repaired");
+                self.io.stats().replication.repaired_runs.add(1);
+                return Ok(());
+            }
+        }
+        Err(io::Error::other("no replica within reach has the same bytes"))
+    }
+
+    async fn copy_from(self: &Rc<Shard>, broker: i32, id: PartitionId, run: Run) -> Option<Vec<u8>> {
+        let wanted = RunOf { id, base_offset: run.base_offset, end_offset: run.end_offset, bytes: run.length };
+        let late = async {
+            self.io.sleep(COPY_PATIENCE).await;
+            None
+        };
+        match or(self.ask_broker(broker, id, Request::CopyRun(wanted)), late).await? {
+            Reply::CopyRun(chunks) => Some(chunks.concat()),
+            _ => None,
+        }
+    }
+
+    pub(in crate::shard) fn has_other_replicas(&self, id: PartitionId) -> bool {
+        self.image().partition(id.topic_id, id.partition).is_some_and(|state| state.replicas.len() > 1)
+    }
+
+    fn log_to_copy(&self, id: PartitionId) -> Option<SharedLog> {
+        let partitions = self.partitions.borrow();
+        let partition = partitions.get(&id)?;
+        partition.replicated.as_ref().filter(|it| it.is_held && !it.is_being_mended).map(|_| partition.log.clone())
+    }
+
+    /// What this replica has of another's run. Its own damage there is not repaired first: the two would wait for each other.
+    pub(in crate::shard) async fn copy_run(&self, RunOf { id, base_offset, end_offset, bytes }: RunOf) -> Vec<Bytes> {
+        let (mut chunks, mut next, mut left) = (Vec::new(), base_offset, bytes as usize);
+        while left > 0
+            && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
+            && let Ok(Found::Batches(read)) =
+                reader::read(&self.io, &log, &self.opened, next, end_offset, left, false).await
+            && let Some(last) = read.last().and_then(|chunk| batches(chunk).flatten().last())
+        {
+            next = last.last_offset() + 1;
+            left = left.saturating_sub(read.iter().map(Bytes::len).sum());
+            chunks.extend(read);
+        }
+        chunks
+    }
+}

@@ -1,0 +1,14 @@
+# A Python with librdkafka's client, for the scripts that need one; sourced by them. Gives PYTHON. It is made once, in
+# PYTHON_CACHE ($XDG_CACHE_HOME/corelog-kill9).
+VENV=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv
+CLIENT=confluent-kafka==2.16.1
+if ! [ -f "$VENV/$CLIENT" ]; then
+  rm -rf "$VENV"; mkdir -p "$(dirname "$VENV")"
+  if ! python3 -m venv "$VENV" 2>/dev/null; then
+    root=; [ "$(id -u)" = 0 ] || root=sudo
+    $root apt-get update -qq && $root apt-get install -y -qq python3-venv >/dev/null
+    python3 -m venv "$VENV"
+  fi
+  "$VENV/bin/pip" install --quiet --disable-pip-version-check "$CLIENT" && touch "$VENV/$CLIENT"
+fi
+PYTHON=$VENV/bin/python

@@ -1,0 +1,176 @@
+//! A client of Kafka's admin APIs that waits for each answer. Every error is a sentence.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
+use engine::protocol::messages::describe_quorum::{
+    DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
+};
+use engine::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
+use engine::protocol::{Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid, next_frame, request_frame};
+
+use crate::config::host_and_port;
+use crate::handlers::quorum::METADATA_TOPIC;
+
+const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+/// Longer than a broker waits for a controller.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
+const LARGEST_ANSWER: usize = 1 << 30;
+/// A node counts as down that was heard so much earlier than the controller itself.
+const SILENT_MS: i64 = 2_000;
+
+/// A connection to one broker.
+pub(super) struct Admin {
+    address: String,
+    stream: TcpStream,
+}
+
+/// The quorum, as the active controller sees it.
+pub(super) struct Quorum {
+    pub leader: i32,
+    pub term: i32,
+    /// One past the last committed offset.
+    pub end: i64,
+    pub nodes: Vec<QuorumNode>,
+}
+
+/// A disk that votes, or follows the metadata.
+pub(super) struct QuorumNode {
+    pub id: i32,
+    pub directory_id: Uuid,
+    pub is_voter: bool,
+    pub is_heard: bool,
+    /// One past the last offset that it has applied.
+    pub end: i64,
+    /// Where other nodes reach a voter.
+    pub address: Option<String>,
+}
+
+impl Quorum {
+    pub(super) fn voter(&self, id: i32) -> Option<&QuorumNode> {
+        self.nodes.iter().find(|node| node.id == id && node.is_voter)
+    }
+
+    /// The disk without a vote that a node runs with. Those that it had before may still be named.
+    pub(super) fn observer(&self, id: i32) -> Option<&QuorumNode> {
+        self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_heard)
+    }
+
+    fn of(response: &DescribeQuorumResponse<'_>) -> Result<Quorum, String> {
+        outcome(response.error_code, response.error_message.as_deref())?;
+        let state =
+            response.topics.iter().flat_map(|topic| &topic.partitions).next().ok_or("No quorum is described.")?;
+        outcome(state.error_code, state.error_message.as_deref())?;
+        let now_ms = state.current_voters.iter().map(|it| it.last_fetch_timestamp).max().unwrap_or(0);
+        let address = |id| {
+            let listener = response.nodes.iter().find(|node| node.node_id == id)?.listeners.first()?;
+            Some(address(&listener.host, listener.port.into()))
+        };
+        let node = |it: &ReplicaState, is_voter| QuorumNode {
+            id: it.replica_id,
+            directory_id: it.replica_directory_id,
+            is_voter,
+            is_heard: it.last_fetch_timestamp >= 0 && now_ms - it.last_fetch_timestamp < SILENT_MS,
+            end: it.log_end_offset,
+            address: address(it.replica_id),
+        };
+        let voters = state.current_voters.iter().map(|it| node(it, true));
+        let nodes = voters.chain(state.observers.iter().map(|it| node(it, false))).collect();
+        Ok(Quorum { leader: state.leader_id, term: state.leader_epoch, end: state.high_watermark, nodes })
+    }
+}
+
+impl Admin {
+    /// To the first of these that takes a connection.
+    pub(super) fn connect(addresses: &[String]) -> Result<Admin, String> {
+        let mut failures = Vec::new();
+        for address in addresses {
+            match open(address) {
+                Ok(stream) => return Ok(Admin { address: address.clone(), stream }),
+                Err(error) => failures.push(format!("{address}: {error}")),
+            }
+        }
+        Err(format!("No broker is reached ({}); see --bootstrap-server.", failures.join("; ")))
+    }
+
+    /// Gives what `read` makes of the answer.
+    pub(super) fn ask<'a, R: Request<'a>, T>(
+        &mut self,
+        request: &R,
+        version: i16,
+        read: impl FnOnce(R::Response<'_>) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let frame = request_frame(version, 0, Some("corelog"), request).map_err(|error| error.to_string())?;
+        let answer = self.exchange(&frame.concat());
+        let failed =
+            |error: &dyn std::fmt::Display| format!("{} does not answer as a broker does: {error}.", self.address);
+        let answer = answer.map_err(|error| failed(&error))?;
+        let mut decoder = Decoder::new(&answer);
+        ResponseHeader::decode(&mut decoder, R::API_KEY, version).map_err(|error| failed(&error))?;
+        read(Message::decode(&mut decoder, version).map_err(|error| failed(&error))?)
+    }
+
+    fn exchange(&mut self, request: &[u8]) -> io::Result<bytes::Bytes> {
+        self.stream.write_all(request)?;
+        let (mut arrived, mut buffer) = (BytesMut::new(), [0; 16 << 10]);
+        loop {
+            if let Some(frame) = next_frame(&mut arrived, LARGEST_ANSWER).map_err(io::Error::other)? {
+                return Ok(frame);
+            }
+            match self.stream.read(&mut buffer)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => arrived.extend_from_slice(&buffer[..read]),
+            }
+        }
+    }
+
+    pub(super) fn quorum(&mut self) -> Result<Quorum, String> {
+        let partitions = vec![RequestPartitionData { partition_index: 0 }];
+        let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
+        self.ask(&DescribeQuorumRequest { topics }, 2, |response| Quorum::of(&response))
+    }
+
+    /// Without an address the controller takes that of the node's broker.
+    pub(super) fn add_voter(&mut self, node: &QuorumNode, address: Option<&str>) -> Result<(), String> {
+        let parse = |address| host_and_port(address).ok_or(format!("{address} is not HOST:PORT."));
+        let listener = |(host, port): (String, u16)| Listener { name: "CONTROLLER".into(), host: host.into(), port };
+        let request = AddRaftVoterRequest {
+            cluster_id: None,
+            timeout_ms: ANSWER_PATIENCE.as_millis() as i32,
+            voter_id: node.id,
+            voter_directory_id: node.directory_id,
+            listeners: address.map(parse).transpose()?.into_iter().map(listener).collect(),
+        };
+        self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
+    }
+
+    pub(super) fn remove_voter(&mut self, node: &QuorumNode) -> Result<(), String> {
+        let request =
+            RemoveRaftVoterRequest { cluster_id: None, voter_id: node.id, voter_directory_id: node.directory_id };
+        self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
+    }
+}
+
+fn open(address: &str) -> io::Result<TcpStream> {
+    let mut result = Err(io::Error::other("it has no address"));
+    for address in address.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_PATIENCE));
+    }
+    let stream = result?;
+    stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
+    Ok(stream)
+}
+
+/// As `HOST:PORT`.
+pub(super) fn address(host: &str, port: i32) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+pub(super) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {
+    let name =
+        || format!("The broker answers {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
+    if code == 0 { Ok(()) } else { Err(message.filter(|message| !message.is_empty()).map_or_else(name, str::to_owned)) }
+}

@@ -1,0 +1,221 @@
+//! `corelog cluster status`. It shows what can be had: also without a controller, and of brokers that do not answer.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
+use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
+use engine::protocol::messages::metadata::MetadataRequest;
+use serde::Serialize;
+
+use super::admin::{Admin, Quorum, address, outcome};
+
+/// The table names no more partitions than these.
+const MOST_SHOWN: usize = 20;
+/// The type of a topic among resources.
+const TOPIC: i8 = 2;
+
+#[derive(Default, Serialize)]
+struct Status {
+    cluster_id: String,
+    controller: Option<i32>,
+    controller_epoch: Option<i32>,
+    metadata_offset: Option<i64>,
+    nodes: Vec<Node>,
+    partitions: usize,
+    under_replicated: usize,
+    under_min_isr: usize,
+    leaderless: usize,
+    not_whole: Vec<Partition>,
+}
+
+#[derive(Default, Serialize)]
+struct Node {
+    id: i32,
+    roles: Vec<&'static str>,
+    state: &'static str,
+    address: Option<String>,
+    rack: Option<String>,
+    leads: usize,
+    replicas: usize,
+    /// Committed offsets that its replicas lack together, by what their leaders have last told them.
+    replica_lag: Option<i64>,
+    /// Entries of the metadata that it has not applied.
+    metadata_lag: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct Partition {
+    topic: String,
+    partition: i32,
+    leader: Option<i32>,
+    leader_epoch: i32,
+    replicas: Vec<i32>,
+    isr: Vec<i32>,
+}
+
+type Nodes = BTreeMap<i32, Node>;
+
+pub(super) fn show(bootstrap: &[String], json: bool) -> Result<(), String> {
+    let (mut admin, mut status, mut nodes) = (Admin::connect(bootstrap)?, Status::default(), Nodes::new());
+    status.add_brokers(&mut admin, &mut nodes)?;
+    status.add_partitions(&mut admin, &mut nodes)?;
+    status.count_under_min_isr(&mut admin)?;
+    match admin.quorum() {
+        Ok(quorum) => status.add_quorum(&quorum, &mut nodes),
+        Err(why) => eprintln!("corelog: the quorum is not known, and the rest may be old: {why}"),
+    }
+    for node in nodes.values_mut().filter(|node| node.state == "up") {
+        node.replica_lag = node.address.clone().and_then(|address| replica_lag(address).ok());
+    }
+    status.nodes = nodes.into_values().collect();
+    let text = if json { serde_json::to_string(&status).expect("it has plain values") } else { status.table() };
+    // Whoever reads it may have had enough.
+    writeln!(io::stdout(), "{text}").ok();
+    Ok(())
+}
+
+fn replica_lag(address: String) -> Result<i64, String> {
+    Admin::connect(&[address])?.ask(&DescribeLogDirsRequest { topics: None }, 4, |response| {
+        outcome(response.error_code, None)?;
+        let replicas = response.results.iter().flat_map(|dir| &dir.topics).flat_map(|topic| &topic.partitions);
+        Ok(replicas.filter(|replica| !replica.is_future_key).map(|replica| replica.offset_lag).sum())
+    })
+}
+
+impl Status {
+    fn add_brokers(&mut self, admin: &mut Admin, nodes: &mut Nodes) -> Result<(), String> {
+        admin.ask(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() }, 2, |response| {
+            outcome(response.error_code, response.error_message.as_deref())?;
+            self.cluster_id = response.cluster_id.to_string();
+            for broker in response.brokers {
+                let node = Node {
+                    id: broker.broker_id,
+                    roles: vec!["broker"],
+                    state: if broker.is_fenced { "fenced" } else { "up" },
+                    address: Some(address(&broker.host, broker.port)),
+                    rack: broker.rack.map(|rack| rack.to_string()),
+                    ..Node::default()
+                };
+                nodes.insert(node.id, node);
+            }
+            Ok(())
+        })
+    }
+
+    fn add_partitions(&mut self, admin: &mut Admin, nodes: &mut Nodes) -> Result<(), String> {
+        let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+        admin.ask(&request, 12, |response| {
+            for topic in response.topics {
+                for it in topic.partitions {
+                    self.partitions += 1;
+                    nodes.entry(it.leader_id).and_modify(|node| node.leads += 1);
+                    for replica in &it.replica_nodes {
+                        nodes.entry(*replica).and_modify(|node| node.replicas += 1);
+                    }
+                    let (is_short, leader) =
+                        (it.isr_nodes.len() < it.replica_nodes.len(), Some(it.leader_id).filter(|id| *id >= 0));
+                    self.under_replicated += usize::from(is_short);
+                    self.leaderless += usize::from(leader.is_none());
+                    self.not_whole.extend((is_short || leader.is_none()).then(|| Partition {
+                        topic: topic.name.as_deref().unwrap_or_default().to_owned(),
+                        partition: it.partition_index,
+                        leader,
+                        leader_epoch: it.leader_epoch,
+                        replicas: it.replica_nodes,
+                        isr: it.isr_nodes,
+                    }));
+                }
+            }
+            // The worst come first.
+            self.not_whole.sort_by_key(|it| (it.leader.is_some(), it.isr.len(), it.topic.clone(), it.partition));
+            Ok(())
+        })
+    }
+
+    fn count_under_min_isr(&mut self, admin: &mut Admin) -> Result<(), String> {
+        let mut least: BTreeMap<&str, usize> = self.not_whole.iter().map(|it| (it.topic.as_str(), 1)).collect();
+        let resource = |topic: &&str| DescribeConfigsResource {
+            resource_type: TOPIC,
+            resource_name: topic.to_string().into(),
+            configuration_keys: Some(vec!["min.insync.replicas".into()]),
+        };
+        let request = DescribeConfigsRequest { resources: least.keys().map(resource).collect(), ..Default::default() };
+        admin.ask(&request, 4, |response| {
+            for result in response.results {
+                let value = result.configs.first().and_then(|config| config.value.as_deref()?.parse().ok());
+                least.get_mut(&*result.resource_name).into_iter().zip(value).for_each(|(least, value)| *least = value);
+            }
+            Ok(())
+        })?;
+        let is_under = |it: &&Partition| it.isr.len() < least[it.topic.as_str()].min(it.replicas.len());
+        self.under_min_isr = self.not_whole.iter().filter(is_under).count();
+        Ok(())
+    }
+
+    fn add_quorum(&mut self, quorum: &Quorum, nodes: &mut Nodes) {
+        (self.controller, self.controller_epoch) = (Some(quorum.leader), Some(quorum.term));
+        self.metadata_offset = Some(quorum.end - 1);
+        for it in quorum.nodes.iter().filter(|it| it.is_voter || it.is_heard) {
+            let state = if it.is_heard { "up" } else { "silent" };
+            let node = nodes.entry(it.id).or_insert_with(|| Node { id: it.id, state, ..Node::default() });
+            let is_replaced = !it.is_heard && quorum.observer(it.id).is_some();
+            node.roles.extend(it.is_voter.then_some(if is_replaced { "controller(lost disk)" } else { "controller" }));
+            node.metadata_lag = it.is_heard.then(|| (quorum.end - it.end).max(0));
+        }
+    }
+
+    fn table(&self) -> String {
+        let controller = match (self.controller, self.controller_epoch, self.metadata_offset) {
+            (Some(id), Some(epoch), Some(offset)) => {
+                format!("controller {id} in epoch {epoch}, metadata at offset {offset}")
+            }
+            _ => "no controller answers".to_owned(),
+        };
+        let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
+        let row = |it: &Node| {
+            let (roles, state) = (it.roles.join(","), it.state.to_owned());
+            let [leads, replicas] = [it.leads, it.replicas].map(|count| count.to_string());
+            let (id, address, rack) = (it.id.to_string(), cell(&it.address), cell(&it.rack));
+            [id, roles, state, address, rack, leads, replicas, cell(&it.replica_lag), cell(&it.metadata_lag)]
+        };
+        let Status { cluster_id, partitions, under_replicated, under_min_isr, leaderless, .. } = self;
+        let mut parts = vec![
+            format!("Cluster {cluster_id}: {controller}"),
+            columns(head, self.nodes.iter().map(row)),
+            format!(
+                "Partitions: {partitions}; under-replicated {under_replicated}, under min ISR {under_min_isr}, leaderless {leaderless}"
+            ),
+        ];
+        if !self.not_whole.is_empty() {
+            let row = |it: &Partition| {
+                let (name, epoch) = (format!("{}-{}", it.topic, it.partition), it.leader_epoch.to_string());
+                [name, cell(&it.leader), epoch, format!("{:?}", it.replicas), format!("{:?}", it.isr)]
+            };
+            parts.push(columns(
+                ["PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"],
+                self.not_whole.iter().take(MOST_SHOWN).map(row),
+            ));
+        }
+        if self.not_whole.len() > MOST_SHOWN {
+            parts.push(format!("And {} more, which --json names.", self.not_whole.len() - MOST_SHOWN));
+        }
+        parts.join("\n\n")
+    }
+}
+
+fn cell(value: &Option<impl ToString>) -> String {
+    value.as_ref().map_or("-".to_owned(), ToString::to_string)
+}
+
+fn columns<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
+    let widths: [usize; N] =
+        std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
+    let line = |row: &[String; N]| {
+        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}

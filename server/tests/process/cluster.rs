@@ -1,0 +1,327 @@
+//! Clusters of processes, and each way out that the README names, by the commands that it names.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
+
+use engine::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
+use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
+use engine::protocol::messages::metadata::MetadataRequest;
+use serde_json::Value;
+
+use crate::broker::{Folder, await_some, command, listening, terminate};
+use crate::client::{Client, TOPIC};
+
+/// Nodes by their numbers, which are their ids unless flags say otherwise. Each has an address of its own, so that no port is fought for.
+struct Cluster {
+    name: u8,
+    nodes: BTreeMap<u8, Child>,
+    folders: Vec<Folder>,
+    /// The nodes of `--controllers`.
+    listed: Vec<u8>,
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        while let Some(number) = self.nodes.keys().next().copied() {
+            self.kill(number);
+        }
+    }
+}
+
+impl Cluster {
+    fn new(name: u8, listed: &[u8]) -> Cluster {
+        let folders = (0..4).map(|number| Folder::new(&format!("cluster-{name}-{number}"))).collect();
+        Cluster { name, nodes: BTreeMap::new(), folders, listed: listed.to_vec() }
+    }
+
+    /// Three controllers, with a topic on `replicas` that has one record.
+    fn of_three(name: u8, replicas: &[i32]) -> Cluster {
+        let mut cluster = Cluster::new(name, &[0, 1, 2]);
+        (0..3).for_each(|number| cluster.start(number, &[]));
+        (0..3).for_each(|number| cluster.await_ready(number));
+        cluster.create_topic(replicas);
+        cluster.produce(0, b"first");
+        cluster
+    }
+
+    fn address(&self, number: u8, port: u16) -> SocketAddr {
+        let process = std::process::id() as u16 % 2_000;
+        SocketAddr::from(([127, 77, self.name, number + 1], port + 2 * process))
+    }
+
+    fn of_clients(&self, number: u8) -> SocketAddr {
+        self.address(number, 14_000)
+    }
+
+    fn start(&mut self, number: u8, flags: &[&str]) {
+        let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
+        let mut command = command(&self.folders[number as usize]);
+        command.args(["--metrics", "off", "--listen", &self.of_clients(number).to_string()]).args(flags);
+        if !flags.contains(&"--node-id") {
+            command.args(["--node-id", &number.to_string()]);
+        }
+        if !listed.is_empty() {
+            command.args([
+                "--controllers",
+                &listed.join(","),
+                "--cluster-listen",
+                &self.address(number, 14_001).to_string(),
+            ]);
+        }
+        let log = File::create(self.folders[number as usize].path("log")).expect("the folder is writable");
+        let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("the binary runs");
+        assert!(self.nodes.insert(number, child).is_none(), "node {number} runs already");
+    }
+
+    fn log(&self, number: u8) -> String {
+        fs::read_to_string(self.folders[number as usize].path("log")).expect("its log")
+    }
+
+    fn await_said(&self, number: u8, words: &str) {
+        await_some(words, || self.log(number).contains(words).then_some(()));
+    }
+
+    fn await_ready(&self, number: u8) {
+        await_some("a start", || listening(&self.log(number)));
+    }
+
+    fn restart(&mut self, number: u8) {
+        self.start(number, &[]);
+        self.await_ready(number);
+    }
+
+    fn kill(&mut self, number: u8) {
+        self.nodes.get_mut(&number).expect("it runs").kill().ok();
+        self.await_end(number);
+    }
+
+    fn await_end(&mut self, number: u8) {
+        let node = self.nodes.get_mut(&number).expect("it was started");
+        await_some("an end", || node.try_wait().expect("its status"));
+        self.nodes.remove(&number);
+    }
+
+    fn lose_disk(&mut self, number: u8) {
+        self.kill(number);
+        fs::remove_dir_all(self.folders[number as usize].data()).expect("it had one");
+    }
+
+    /// What a command says: on its output if it succeeds.
+    fn run(&self, words: &[&str]) -> Result<String, String> {
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_corelog")).args(words).stdin(Stdio::null()).output().expect("it runs");
+        let text = |bytes| String::from_utf8(bytes).expect("text");
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    fn operate(&self, through: u8, words: &[&str]) -> Result<String, String> {
+        self.run(&[&["cluster"], words, &["-b", &self.of_clients(through).to_string()]].concat())
+    }
+
+    fn await_status(&self, through: u8, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let status = || serde_json::from_str(&self.operate(through, &["status", "--json"]).ok()?).ok();
+        await_some(what, || status().filter(&holds))
+    }
+
+    /// Tries a change of voters until the node that it is about is heard, or is not any more.
+    fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
+        let is_done = || {
+            let said = self.operate(through, words).unwrap_or_else(|why| why);
+            (said.contains(voters) || said.contains("has a vote already")).then_some(())
+        };
+        await_some(voters, is_done);
+    }
+
+    fn client(&self, number: u8) -> Client {
+        Client::connect(self.of_clients(number)).expect("it listens")
+    }
+
+    fn create_topic(&self, replicas: &[i32]) {
+        let assignments = vec![CreatableReplicaAssignment { partition_index: 0, broker_ids: replicas.to_vec() }];
+        let topic = CreatableTopic {
+            name: TOPIC.into(),
+            num_partitions: -1,
+            replication_factor: -1,
+            assignments,
+            ..Default::default()
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
+        assert_eq!(self.client(0).ask(&request, 7, |response| response.topics[0].error_code).expect("an answer"), 0);
+    }
+
+    /// The leader that runs, by what that node says.
+    fn leader(&self, through: u8) -> Option<u8> {
+        let request = MetadataRequest { topics: None, ..Default::default() };
+        let leader =
+            self.client(through).ask(&request, 12, |response| Some(response.topics.first()?.partitions[0].leader_id));
+        u8::try_from(leader.ok()??).ok().filter(|leader| self.nodes.contains_key(leader))
+    }
+
+    fn produce(&self, through: u8, value: &[u8]) {
+        await_some("an acknowledgement", || {
+            self.client(self.leader(through)?).produce(value).ok().filter(|told| told.0 == 0)
+        });
+    }
+
+    /// Appends one more, and gives all before it. A try that was refused may have been appended all the same.
+    fn values(&self, through: u8) -> Vec<String> {
+        self.produce(through, b"end");
+        let values = self.client(await_some("a leader", || self.leader(through))).consume().expect("its records");
+        let mut values: Vec<String> = values.into_iter().map(|value| String::from_utf8(value).expect("text")).collect();
+        values.retain(|value| value != "end");
+        values.dedup();
+        values
+    }
+}
+
+fn is_whole(status: &Value) -> bool {
+    let is_up = |node: &Value| node["state"] == "up";
+    status["controller"].is_i64()
+        && status["not_whole"] == Value::Array(Vec::new())
+        && status["nodes"].as_array().is_some_and(|all| all.iter().all(is_up))
+}
+
+#[test]
+fn a_leader_is_killed_and_comes_back_with_a_blank_disk() {
+    let mut cluster = Cluster::of_three(1, &[0, 1, 2]);
+    cluster.lose_disk(0);
+    cluster.produce(1, b"second");
+    cluster.await_status(1, "a short ISR", |status| {
+        status["under_replicated"] == 1 && status["nodes"][0]["state"] == "fenced"
+    });
+    let table = cluster.operate(1, &["status"]).expect("a table");
+    assert!(
+        table.contains("under-replicated 1, under min ISR 0, leaderless 0") && table.contains("[0, 1, 2]"),
+        "{table}"
+    );
+    let is_refused = || cluster.operate(1, &["status", "--json"]).is_ok_and(|it| it.contains("\"metadata_lag\":null"));
+    await_some("a silent voter", || is_refused().then_some(()));
+    let refusal = cluster.operate(1, &["remove-controller", "2"]).expect_err("one of two would be down");
+    assert!(refusal.contains("no majority"), "{refusal}");
+
+    cluster.restart(0);
+    cluster.await_said(0, "joins without a vote");
+    cluster.await_voters(1, &["replace-disk", "0"], "[0, 1, 2]");
+    cluster.await_status(1, "a whole cluster", is_whole);
+    // Now it takes the new disk's vote to fence this one.
+    cluster.kill(1);
+    assert_eq!(cluster.values(0), ["first", "second"]);
+}
+
+#[test]
+fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
+    let mut cluster = Cluster::new(2, &[]);
+    cluster.restart(0);
+    cluster.create_topic(&[0]);
+    cluster.produce(0, b"first");
+    let id = cluster.await_status(0, "a lone broker", is_whole)["cluster_id"].clone();
+    cluster.kill(0);
+    cluster.listed = vec![0];
+    (0..3).for_each(|number| cluster.restart(number));
+    assert_eq!(cluster.values(1), ["first"]);
+    cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
+    cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
+    cluster.await_voters(1, &["remove-controller", "0"], "[1, 2]");
+    terminate(&cluster.nodes[&0]);
+    cluster.await_end(0);
+    let status = cluster
+        .await_status(2, "a leaderless partition", |status| status["leaderless"] == 1 && status["controller"].is_i64());
+    assert_eq!(status["cluster_id"], id);
+
+    // Those that had no part in the founding can go on alone too. Two that both do stay apart.
+    (1..3).for_each(|number| cluster.kill(number));
+    cluster.listed = vec![1, 2];
+    for number in 1..3 {
+        let (data, confirm) =
+            (cluster.folders[number as usize].data(), format!("--confirm={}", id.as_str().expect("an id")));
+        cluster.run(&["metadata", "force-standalone", &data.display().to_string(), &confirm]).expect("it is a voter");
+        cluster.restart(number);
+    }
+    cluster.await_said(1, "only one of the two can be kept");
+    (1..3)
+        .for_each(|number| drop(cluster.await_status(number, "its own rule", |status| status["controller"] == number)));
+}
+
+#[test]
+fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back() {
+    let mut cluster = Cluster::of_three(3, &[0, 1, 2]);
+    let id = cluster.await_status(0, "a whole cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    (0..3).for_each(|number| cluster.kill(number));
+    let data = cluster.folders[0].data().display().to_string();
+    let refusal = cluster.run(&["metadata", "force-standalone", &data]).expect_err("nothing is typed");
+    assert!(refusal.contains("nothing is changed"), "{refusal}");
+    let refusal = cluster.run(&["cluster", "abandon-founding", &data]).expect_err("it has entries");
+    assert!(refusal.contains("force-standalone"), "{refusal}");
+    cluster.run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")]).expect("it is a voter");
+    cluster.restart(0);
+    cluster.await_status(0, "a leader", |status| status["controller"] == 0 && status["not_whole"][0]["leader"] == 0);
+
+    // They are a majority of the quorum that was.
+    (1..3).for_each(|number| cluster.start(number, &[]));
+    for number in 1..3 {
+        cluster.await_end(number);
+        cluster.await_said(number, "start it again");
+    }
+    (1..3).for_each(|number| cluster.restart(number));
+    cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
+    cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
+    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.produce(0, b"second");
+    cluster.kill(0);
+    assert_eq!(cluster.values(1), ["first", "second"]);
+}
+
+#[test]
+fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
+    let mut cluster = Cluster::of_three(4, &[2, 1]);
+    cluster.kill(1);
+    cluster.produce(0, b"second");
+    cluster.await_status(0, "a short ISR", |status| status["under_replicated"] == 1);
+    cluster.kill(2);
+    cluster.restart(1);
+    cluster.await_status(0, "a leaderless partition", |status| status["leaderless"] == 1);
+
+    // It is only not mounted.
+    let (data, unmounted) = (cluster.folders[2].data(), cluster.folders[2].path("unmounted"));
+    fs::rename(&data, &unmounted).expect("it is there");
+    cluster.start(2, &[]);
+    cluster.await_said(2, "Give it its own directory back");
+    cluster.lose_disk(2);
+    assert_eq!(cluster.leader(0), None);
+
+    let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
+    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+    assert_eq!(cluster.values(0), ["first"]);
+    // What the old disk has beyond that is void.
+    fs::rename(&unmounted, &data).expect("it is there");
+    cluster.restart(2);
+    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.kill(1);
+    assert_eq!(cluster.values(0), ["first"]);
+}
+
+#[test]
+fn a_second_node_with_an_id_is_told_so_and_disturbs_nobody() {
+    let mut cluster = Cluster::of_three(5, &[1]);
+    let advertised = cluster.address(3, 14_001).to_string();
+    cluster.start(3, &["--node-id", "1", "--cluster-advertise", &advertised]);
+    cluster.await_said(3, "this broker is not registered yet");
+    assert_eq!((cluster.values(0), cluster.leader(0)), (vec!["first".to_owned()], Some(1)));
+}
+
+#[test]
+fn a_founding_whose_third_never_comes_is_begun_anew_with_two() {
+    let mut cluster = Cluster::new(6, &[0, 1, 2]);
+    (0..2).for_each(|number| cluster.start(number, &[]));
+    cluster.await_said(0, "before the nodes [2] are heard");
+    (0..2).for_each(|number| cluster.kill(number));
+    cluster.listed.pop();
+    cluster.start(0, &[]);
+    cluster.await_end(0);
+    cluster.await_said(0, "empty it on every node to begin anew");
+    (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("it has one"));
+    (0..2).for_each(|number| cluster.start(number, &[]));
+    cluster.await_status(0, "a whole cluster", |status| is_whole(status) && status["nodes"][1]["id"] == 1);
+}

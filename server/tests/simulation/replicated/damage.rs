@@ -1,0 +1,92 @@
+//! A bit flips in any file of one replica, or a segment is gone: no client is told of it, and the segment is what it was again.
+
+use std::path::Path;
+
+use engine::io::sim::{CrashKind, Faults, World};
+
+use super::known::Topic;
+use super::load::Clients;
+use super::nemesis::Nemesis;
+use super::{LEAST_ACKNOWLEDGED, addresses, cluster_of, layout, ms, outcome, sweep};
+use crate::chance::Chance;
+use crate::cluster::{Broker, Cluster};
+use crate::seed::Outcome;
+
+/// Flipped bits of each seed, one after another.
+const CASES: usize = 10;
+
+/// In odd seeds only readers find the damage, in even ones the scrub has to.
+pub(crate) fn live_of_damage(seed: u64) -> Outcome {
+    let (mut chance, scrubs) = (Chance::new(seed, 0), seed.is_multiple_of(2));
+    let mut layouts: Vec<_> = (0..3).map(|_| layout(&mut chance)).collect();
+    for layout in &mut layouts {
+        layout.settings.insert("log.scrub.interval.ms".to_owned(), if scrubs { "3000" } else { "-1" }.to_owned());
+    }
+    let cluster = cluster_of(World::new(seed, Faults::none()), layouts);
+    cluster.tie_together(3);
+    let clients = Clients::new(seed, addresses(&cluster), &[Topic::Kept], (3, 3), &mut chance);
+    let mut nemesis = Nemesis::new(&cluster, &clients, Chance::new(seed, 1));
+    nemesis.begin();
+    for _ in 0..CASES {
+        let wanted = clients.known.borrow().acknowledged + LEAST_ACKNOWLEDGED / 2;
+        assert!(
+            cluster.world.run_until(ms(60_000), || clients.known.borrow().acknowledged >= wanted),
+            "{}",
+            nemesis.state()
+        );
+        let broker = chance.pick(cluster.brokers());
+        // After a stop all is in segments; after a crash the journal is needed.
+        if chance.one_in(3) {
+            cluster.world.crash(broker.broker, CrashKind::Kill);
+        } else {
+            cluster.world.stop(broker.broker);
+            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "it does not stop");
+        }
+        let of_segments = chance.one_in(2);
+        let mut files = cluster.world.files(broker.broker);
+        files.retain(|(path, bytes)| *bytes > 0 && (is_segment(path) || !of_segments));
+        let Some((path, _)) = (!files.is_empty()).then(|| chance.pick(&files)) else {
+            nemesis.start_all();
+            continue;
+        };
+        let before = cluster.world.file_content(broker.broker, path).expect("it is there");
+        let (what, is_done) = match is_segment(path) {
+            true if chance.one_in(8) => ("lost segments", cluster.world.lose_file(broker.broker, path).is_ok()),
+            true => ("bits of segments", cluster.world.flip_bit(broker.broker, path).is_some()),
+            false => ("bits of other files", cluster.world.flip_bit(broker.broker, path).is_some()),
+        };
+        *nemesis.tally.entry(what).or_default() += u64::from(is_done);
+        (nemesis.crashes, nemesis.faults) = (nemesis.crashes + 1, nemesis.faults + 1);
+        nemesis.start_all();
+        cluster.world.run_for(ms(if scrubs { 8_000 } else { 500 }));
+        if !scrubs {
+            read_all_of(&cluster, &clients, broker);
+        }
+        if let Some(now) = cluster.world.file_content(broker.broker, path).filter(|_| is_segment(path)) {
+            assert!(has_same_batches(&before, &now), "{} of broker {} is not repaired", path.display(), broker.node_id);
+        }
+    }
+    nemesis.peace();
+    sweep(&cluster, &clients);
+    outcome(&cluster, &clients, nemesis)
+}
+
+fn is_segment(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "log") && path.to_string_lossy().contains(Topic::Kept.name())
+}
+
+fn read_all_of(cluster: &Cluster, clients: &std::rc::Rc<Clients>, broker: &Broker) {
+    let (clients, replica) = (clients.clone(), broker.node_id);
+    cluster.world.block_on(cluster.clients, move |io| super::load::read_replica(clients, io, replica));
+}
+
+/// Whether no batch differs by one bit from what it was. One that was not committed may have been cut, and another written there.
+fn has_same_batches(before: &[u8], now: &[u8]) -> bool {
+    let mut position = 0;
+    engine::record::batches(before).map_while(Result::ok).all(|batch| {
+        let range = position..position + batch.total_size();
+        position = range.end;
+        let bits = |now: &[u8]| before[range.clone()].iter().zip(now).map(|(a, b)| (a ^ b).count_ones()).sum::<u32>();
+        now.get(range.clone()).is_none_or(|now| bits(now) != 1)
+    })
+}

@@ -3,6 +3,9 @@
 Every partition of one topic (three replicas, min.insync.replicas=2) is sent a record twenty times a second. When the cluster has been
 whole for a while, a node is killed, or paused for longer than its lease; every third is the active controller. For each partition
 that it led the time counts from the signal to the first acknowledgement of a record that was sent after it.
+
+Nothing tells a client that its broker stands still: by default it waits for it for a minute. For pauses give it less patience,
+--set socket.timeout.ms=500 --set request.timeout.ms=500. The partitions of others show what the cluster itself takes.
 """
 
 import argparse
@@ -30,9 +33,9 @@ def cluster(*words):
 
 
 class Load(threading.Thread):
-    def __init__(self, bootstrap):
+    def __init__(self, bootstrap, settings):
         super().__init__(daemon=True)
-        self.producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0})
+        self.producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0, **settings})
         self.errors, self.acknowledged = [], 0
         # The time of the signal, and the first acknowledgement since of each partition.
         self.watch = (math.inf, {})
@@ -114,12 +117,13 @@ def main():
     parser.add_argument("--kills", type=int, default=9)
     parser.add_argument("--pauses", type=int, default=3)
     parser.add_argument("--calm", type=float, default=10, help="seconds for which all is whole before each")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="of the producer")
     parser.add_argument("--out", help="file for every figure, a JSON object for each fault")
     options = parser.parse_args()
     bootstrap = cluster("bootstrap")
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
     admin.create_topics([NewTopic(TOPIC, PARTITIONS, 3, config={"min.insync.replicas": "2"})])[TOPIC].result()
-    load, faults = Load(bootstrap), []
+    load, faults = Load(bootstrap, dict(setting.split("=", 1) for setting in options.set)), []
     load.start()
     with open(options.out or os.devnull, "w") as out:
         for number, kind in enumerate(["kill"] * options.kills + ["pause"] * options.pauses):

@@ -171,3 +171,7 @@ pub const LONGEST_FLUSH_WAIT: Duration = Duration::from_secs(30);
 /// How long a Produce or DeleteRecords may wait for the leader's own flush, if the client gives it less. A flush takes
 /// milliseconds; of a disk that stalls for longer than this the client is told.
 pub const LEAST_FLUSH_WAIT: Duration = Duration::from_secs(5);
+
+/// Metadata waits so long at most for a failover that is under way. A client asks as soon as it has lost its leader; told the dead one, it
+/// asks again up to a second later.
+pub const METADATA_HOLD: Duration = Duration::from_millis(300);

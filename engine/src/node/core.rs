@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use crate::shard::message::{Reply, Request, owner};
 use crate::shard::reply::{Carrier, ReplyTo};
@@ -32,6 +33,9 @@ use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
 use crate::protocol::{Refusal, Uuid};
 use crate::quorum::member::{Lease, Member};
+
+/// Between two looks whether a failover is over.
+const FAILOVER_LOOK: Duration = Duration::from_millis(5);
 
 /// What travels between the cores of a broker.
 pub enum Message {
@@ -235,6 +239,17 @@ impl Core {
     /// Whether this broker of a cluster hears no controller, and this core none of the brokers that it replicates with.
     pub fn is_isolated(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_isolated()
+    }
+
+    /// If a connection with another broker has just ended, waits until the metadata have that one fenced, or for `longest`.
+    pub async fn after_failover(&self, longest: Duration) {
+        let until = self.io().now() + longest;
+        while self.config().cluster.is_some()
+            && self.io().now() < until
+            && self.shard().expects_failover(&self.image(), longest)
+        {
+            self.io().sleep(FAILOVER_LOOK).await;
+        }
     }
 
     fn shard(&self) -> Rc<Shard> {

@@ -27,12 +27,13 @@ use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 use crate::metadata::{MetadataImage, Settings};
-use crate::protocol::ErrorCode;
+use crate::protocol::{ErrorCode, Uuid};
 use crate::replication::contacts::Contacts;
 use crate::replication::{Committed, LogView, Metadata, Patience, Process, Replica};
 use links::{Link, Upstream};
 use mending::Mending;
 use repairs::Repairs;
+use sending::Throttles;
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
 const TICK: Duration = Duration::from_millis(50);
@@ -46,6 +47,8 @@ pub(crate) struct Cluster {
     /// The connections that it opens, and those that others have opened, by the broker and shard at the other end.
     links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     upstreams: RefCell<BTreeMap<(i32, usize), Rc<Upstream>>>,
+    /// The process of each broker with which a connection has last ended, and when.
+    lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
     /// Leaders that are looked at with the next tick.
     restless: RefCell<BTreeSet<PartitionId>>,
     restless_bell: Bell,
@@ -72,8 +75,8 @@ pub(super) struct Replicated {
     is_held: bool,
     /// Whether its log is being cut or emptied, or waits for a checkpoint: it is given neither appends nor metadata.
     is_being_mended: bool,
-    /// Of a leader: to each follower, and whether that is throttled.
-    followers: Vec<(Rc<Link>, bool)>,
+    /// Of a leader: to each follower, and how that is throttled.
+    followers: Vec<(Rc<Link>, Throttles)>,
     /// And how many the ISR has.
     in_sync: Option<u64>,
     /// Of a follower: by which its last append has come.
@@ -94,6 +97,7 @@ impl Cluster {
             presence: Rc::new(Presence { io: io.clone(), contacts: RefCell::new(Contacts::new(timing.lease)) }),
             links: RefCell::default(),
             upstreams: RefCell::default(),
+            lost: RefCell::default(),
             restless: RefCell::default(),
             restless_bell: Bell::default(),
             isr_changes: RefCell::default(),
@@ -228,10 +232,14 @@ impl Shard {
             self.io.stats().replication.isr_expands.add(now.saturating_sub(before));
         }
         it.is_held = state.replicas.contains(&own);
-        let is_throttled = is_throttled(topic, id.partition, own);
         let followers = state.replicas.iter().filter(|broker| **broker != own && it.replica.leads());
-        let link =
-            |broker: &i32| Some((self.link_for(image, *broker, id)?, is_throttled && !state.isr.contains(broker)));
+        let throttles = |broker: i32| Throttles {
+            of_leader: !state.isr.contains(&broker)
+                && is_listed(topic, "leader.replication.throttled.replicas", id.partition, own),
+            of_follower: !state.isr.contains(&broker)
+                && is_listed(topic, "follower.replication.throttled.replicas", id.partition, broker),
+        };
+        let link = |broker: &i32| Some((self.link_for(image, *broker, id)?, throttles(*broker)));
         it.followers = followers.filter_map(link).collect();
         // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
         let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
@@ -370,11 +378,11 @@ impl Shard {
     }
 }
 
-/// Whether `leader.replication.throttled.replicas` names that replica.
-fn is_throttled(topic: &Topic, partition: i32, broker: i32) -> bool {
+/// Whether that config of the topic names the replica.
+fn is_listed(topic: &Topic, config: &str, partition: i32, broker: i32) -> bool {
     let names_it =
         |list: &String| list.split(',').any(|it| it.trim() == "*" || it.trim() == format!("{partition}:{broker}"));
-    topic.configs.get("leader.replication.throttled.replicas").is_some_and(names_it)
+    topic.configs.get(config).is_some_and(names_it)
 }
 
 /// An unclean leader's log is all that there is, however far it had come with another's.

@@ -45,6 +45,7 @@ const PARTITIONS_PER_COST: usize = 8;
 /// If the request cannot be read.
 pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: MetadataRequest<'_> = call.decode()?;
+    broker.core.after_failover(crate::limits::METADATA_HOLD).await;
     let image = broker.image();
     let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());
     let pace = Pace::new(broker.io());

@@ -81,7 +81,6 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("delete.topic.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("fetch.max.bytes", T::Int, Some("57671680"), V::AtLeast(1_024), Fixed),
     def("fetch.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
-    def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("group.consumer.assignors", T::List, Some("uniform,range"), V::OneOf(&["uniform", "range"]), Fixed),
     def("group.consumer.heartbeat.interval.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     def("group.consumer.max.heartbeat.interval.ms", T::Int, Some("15000"), V::AtLeast(1), Fixed),
@@ -134,7 +133,6 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("group.streams.num.standby.replicas", T::Int, Some("0"), V::AtLeast(0), Fixed),
     def("group.streams.session.timeout.ms", T::Int, Some("45000"), V::AtLeast(1), Fixed),
     def("leader.imbalance.check.interval.seconds", T::Long, Some("300"), V::AtLeast(1), Fixed),
-    def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def(
         "listener.security.protocol.map",
         T::String,
@@ -225,7 +223,6 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("remote.log.manager.fetch.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(1), Dynamic),
     def("remote.log.reader.threads", T::Int, Some("10"), V::AtLeast(1), Dynamic),
     def("remote.log.storage.system.enable", T::Boolean, Some("false"), V::Any, Fixed),
-    def("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("replica.fetch.backoff.ms", T::Int, Some("1000"), V::AtLeast(0), Fixed),
     def("replica.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(0), Fixed),
     def("replica.fetch.min.bytes", T::Int, Some("1"), V::Any, Fixed),
@@ -290,8 +287,11 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
 
 /// Those that Kafka keeps to itself, and one of ours, sorted by name: shown only when they are set.
 pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
+    def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("group.consumer.regex.refresh.interval.ms", T::Int, Some("600000"), V::AtLeast(10_000), Fixed),
+    def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("log.scrub.interval.ms", T::Long, Some("604800000"), V::AtLeast(-1), Dynamic),
+    def("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("share.coordinator.cold.partition.snapshot.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
     def("share.coordinator.state.topic.prune.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
 ];

@@ -54,6 +54,14 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
          unless they are of a transaction.",
     ),
     ("fetch.max.bytes", "The most bytes that an answer to a Fetch holds, unless a single batch is larger."),
+    (
+        "follower.replication.throttled.rate",
+        "How fast each leader sends this broker its throttled replicas, in bytes a second.",
+    ),
+    (
+        "follower.replication.throttled.replicas",
+        "The replicas whose catching up is throttled by their own brokers' rates.",
+    ),
     ("group.consumer.assignors", "The assignors that members of consumer groups may choose; the first is the default."),
     (
         "group.consumer.heartbeat.interval.ms",
@@ -294,8 +302,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
         "After how many records a log is flushed. Here every record is flushed before it is acknowledged.",
     ),
     ("flush.ms", "After how long a log is flushed. Here every record is flushed before it is acknowledged."),
-    ("follower.replication.throttled.rate", "How fast this broker fetches throttled replicas, in bytes a second."),
-    ("follower.replication.throttled.replicas", "The replicas whose fetching is throttled at their followers."),
     ("group.coordinator.append.linger.ms", "How long a coordinator collects records before it appends them."),
     ("group.coordinator.threads", "Threads of the group coordinator."),
     ("group.share.assignors", "The assignor of share groups."),

@@ -9,13 +9,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_lite::future::or;
 
 use super::questions::{Question, Verdict};
 use super::{Cluster, process_of};
 use crate::io::local::{self, Bell};
-use crate::io::{Class, Pace, Stream};
+use crate::io::{Class, Instant, Pace, Stream};
 use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
@@ -78,6 +79,8 @@ pub(super) struct Link {
     /// Leaders that may have something to send: from memory, and from segments.
     pub due: Turns,
     pub behind: Turns,
+    /// Replicas that their own broker throttles are sent nothing before.
+    pub throttled_until: Cell<Instant>,
     asked: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_number: Cell<u64>,
 }
@@ -165,6 +168,7 @@ impl Shard {
             outbox: Outbox::default(),
             due: Turns::default(),
             behind: Turns::default(),
+            throttled_until: Cell::default(),
             asked: RefCell::default(),
             last_number: Cell::new(0),
         });
@@ -196,6 +200,17 @@ impl Shard {
             && !links.is_empty()
             && !links.values().any(is_heard)
             && cluster.upstreams.borrow().is_empty()
+    }
+
+    /// See [`crate::node::Core::after_failover`].
+    pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
+        let mut lost = self.cluster().lost.borrow_mut();
+        lost.retain(|broker, (incarnation, at)| {
+            self.io.now().since(*at) < within
+                && image.incarnation(*broker) == Some(*incarnation)
+                && !image.is_fenced(*broker)
+        });
+        !lost.is_empty()
     }
 
     /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.
@@ -241,7 +256,9 @@ impl Shard {
             };
             let ended = or(retargeted(), self.use_link(&link, &target)).await;
             tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "a link has ended");
-            link.is_up.set(false);
+            if link.is_up.replace(false) {
+                self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.io.now()));
+            }
             link.outbox.clear();
             link.asked.take();
             or(async { drop(retargeted().await) }, self.io.sleep_until(began + CONNECT_PAUSE)).await;
@@ -319,6 +336,9 @@ impl Shard {
         let write = upstream.outbox.write_to(&self.io, &stream.0, || cluster.own);
         let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;
         tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "a connection of another broker has ended");
+        if !upstream.is_replaced.get() {
+            cluster.lost.borrow_mut().insert(from.node_id, (from.incarnation, self.io.now()));
+        }
         upstream.end();
         cluster.upstreams.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &upstream));
     }

@@ -2,6 +2,7 @@
 //!
 //! The invariant: whatever a follower does, no more waits for it than two frames. What it has not taken stays in the log.
 
+use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use bytes::Bytes;
 
 use super::links::{Frame, Link};
 use super::view;
-use crate::io::{BYTES_PER_COST, Pace};
+use crate::io::{BYTES_PER_COST, Instant, Pace};
 use crate::log::PartitionId;
 use crate::log::reader::Found;
 use crate::record::batch::batches;
@@ -32,6 +33,13 @@ const THROTTLE_STEP: Duration = Duration::from_millis(250);
 const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
+
+/// Whose rates a follower that is not in sync is held to (KIP-73).
+#[derive(Clone, Copy)]
+pub(super) struct Throttles {
+    pub of_leader: bool,
+    pub of_follower: bool,
+}
 
 /// What has become of a try to send from memory.
 enum Sent {
@@ -67,23 +75,23 @@ impl Shard {
     }
 
     fn add_from_memory(&self, link: &Link, id: PartitionId, max_bytes: usize, appends: &mut Appends) -> Sent {
-        let Some((offsets, is_throttled)) = self.to_send(link, id) else { return Sent::Nothing };
+        let Some((offsets, throttles)) = self.to_send(link, id) else { return Sent::Nothing };
         let chunks = match offsets.is_empty() {
             true => Some(Vec::new()),
-            false if is_throttled => None,
+            false if throttles.of_leader || throttles.of_follower => None,
             false => self.partitions.borrow()[&id].log.borrow().copy_from_memory(offsets.clone(), max_bytes),
         };
         let Some(chunks) = chunks else { return Sent::NotInMemory };
         self.add_append(link, id, offsets, chunks, appends).map_or(Sent::NotInMemory, Sent::Bytes)
     }
 
-    /// What a follower is to be sent next, and whether it is throttled.
-    fn to_send(&self, link: &Link, id: PartitionId) -> Option<(Range<i64>, bool)> {
+    /// What a follower is to be sent next, and how it is throttled.
+    fn to_send(&self, link: &Link, id: PartitionId) -> Option<(Range<i64>, Throttles)> {
         let partitions = self.partitions.borrow();
         let partition = partitions.get(&id)?;
         let it = partition.replicated.as_ref()?;
-        let (_, is_throttled) = it.followers.iter().find(|(other, _)| std::ptr::eq(&**other, link))?;
-        Some((it.replica.to_send(self.io.now(), link.broker, view(&partition.log.borrow()))?, *is_throttled))
+        let (_, throttles) = it.followers.iter().find(|(other, _)| std::ptr::eq(&**other, link))?;
+        Some((it.replica.to_send(self.io.now(), link.broker, view(&partition.log.borrow()))?, *throttles))
     }
 
     /// These are the first batches of what [`Shard::to_send`] has just said. Gives their bytes; `None` if some are missing.
@@ -130,19 +138,18 @@ impl Shard {
     }
 
     async fn send_piece(&self, link: &Link, id: PartitionId) -> io::Result<()> {
-        let (cluster, now) = (self.cluster(), self.io.now());
-        let Some((offsets, is_throttled)) = self.to_send(link, id) else { return Ok(()) };
+        let now = self.io.now();
+        let Some((offsets, throttles)) = self.to_send(link, id) else { return Ok(()) };
         let (log, epoch) =
             self.partitions.borrow().get(&id).map(|it| (it.log.clone(), it.leads_in())).expect("it leads");
         let end = offsets.end.min(log.borrow().durable_end_offset());
+        let limits = self.limits(link, throttles);
         // The next tick looks at it again.
-        if end <= offsets.start || is_throttled && now < cluster.throttled_until.get() {
+        if end <= offsets.start || limits.iter().any(|(until, _)| now < until.get()) {
             return Ok(());
         }
-        let rate = self.image().broker_values(&self.settings).number("leader.replication.throttled.rate");
-        let rate = (rate as f64 / self.shards as f64).max(1.0);
         let most =
-            if is_throttled { PIECE_BYTES.min((rate * THROTTLE_STEP.as_secs_f64()) as usize) } else { PIECE_BYTES };
+            limits.iter().map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize).fold(PIECE_BYTES, usize::min);
         let found = self.read_log(&log, offsets.start, end, most, true).await;
         let is_same = self.partitions.borrow().get(&id).is_some_and(|it| it.leads_in() == epoch);
         link.due.push(id);
@@ -154,11 +161,29 @@ impl Shard {
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
         self.push_appends(link, appends);
-        if is_throttled {
-            let pause = Duration::from_secs_f64(bytes as f64 / rate).min(LONGEST_THROTTLE);
-            cluster.throttled_until.set(now + pause);
+        for (until, rate) in limits {
+            until.set(now + Duration::from_secs_f64(bytes as f64 / rate).min(LONGEST_THROTTLE));
         }
         Ok(())
+    }
+
+    /// Of each throttle: until when it lets nothing pass, and this link's part of its rate, in bytes a second.
+    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<Instant>, f64)> {
+        let image = self.image();
+        let rate = |broker, name, links: usize| {
+            (image.values_of(broker, &self.settings).number(name) as f64 / links as f64).max(1.0)
+        };
+        let of_leader = || {
+            (
+                &self.cluster().throttled_until,
+                rate(self.settings.node_id, "leader.replication.throttled.rate", self.shards),
+            )
+        };
+        let of_follower = || {
+            let links = self.shards.max(image.brokers.get(&link.broker).map_or(1, |broker| broker.shards as usize));
+            (&link.throttled_until, rate(link.broker, "follower.replication.throttled.rate", links))
+        };
+        throttles.of_leader.then(of_leader).into_iter().chain(throttles.of_follower.then(of_follower)).collect()
     }
 
     /// Takes what a follower says.

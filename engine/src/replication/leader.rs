@@ -185,8 +185,10 @@ impl Leader {
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
+    /// R19: a member of the ELR may be elected too, and would show again what was deleted.
     pub(super) fn start_on_all(&self, log: LogView<'_>) -> i64 {
-        self.waited_for().map(|follower| follower.durable_start).fold(log.start, i64::min)
+        let of_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
+        self.waited_for().chain(of_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
     }
 
     /// Of a fenced follower outside of the ISR nothing is expected before new metadata.
@@ -363,5 +365,44 @@ impl Leader {
             self.request = None;
             self.followers.iter_mut().for_each(|follower| follower.is_asked = false);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::LeaderEpochs;
+    use crate::protocol::Uuid;
+
+    const FOLLOWER: Process = Process { broker: 2, incarnation: Uuid::ZERO };
+
+    /// Its log has the offsets from 5 to 10; its follower has them from `start` on.
+    fn with_follower_from(start: i64, test: impl FnOnce(&mut Leader, LogView<'_>)) {
+        let mut epochs = LeaderEpochs::default();
+        epochs.assign(0, 0);
+        let log = LogView { start: 5, end: 10, durable_end: 10, epochs: &epochs, bounds: Default::default() };
+        let mut leader = Leader::new(Process { broker: 1, ..FOLLOWER }, 0, 10);
+        leader.followers.push(Progress { is_fenced: false, told: Some((5, 10)), ..Progress::new(FOLLOWER, 10) });
+        leader.on_answer(Instant::default(), FOLLOWER, &Answer::Durable(0, start, 10), log, Patience::default());
+        test(&mut leader, log);
+    }
+
+    #[test]
+    fn a_follower_that_has_what_was_deleted_is_told_again_and_not_asked_in() {
+        for (start, is_behind) in [(3, true), (5, false)] {
+            with_follower_from(start, |leader, log| {
+                assert_eq!(leader.to_send(Instant::default(), 2, 10, log).is_some(), is_behind);
+                assert_eq!(leader.isr_change(Instant::default(), 10, log, Patience::default()).is_none(), is_behind);
+            });
+        }
+    }
+
+    #[test]
+    fn nothing_counts_as_deleted_that_a_member_of_the_elr_has() {
+        with_follower_from(3, |leader, log| {
+            assert_eq!(leader.start_on_all(log), 5);
+            leader.followers[0].is_in_elr = true;
+            assert_eq!(leader.start_on_all(log), 3);
+        });
     }
 }

@@ -242,7 +242,7 @@ impl Replica {
         self.leading().into_iter().flat_map(Leader::awaited)
     }
 
-    /// Where the log begins on all of these (R19).
+    /// Where the log begins on all of these, and on the ELR (R19).
     pub fn start_on_all(&self, log: LogView<'_>) -> i64 {
         self.leading().map_or(0, |leader| leader.start_on_all(log))
     }

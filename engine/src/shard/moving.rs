@@ -28,6 +28,8 @@ use crate::protocol::ErrorCode;
 
 /// How long a move is left alone that something has kept from its end.
 const RETRY: Duration = Duration::from_secs(30);
+/// A move that is throttled looks so often whether its rate has been raised.
+const RATE_IS_READ_EVERY: Duration = Duration::from_millis(250);
 /// How often it is looked whether somebody still reads in a directory that its log has left.
 const READERS_ARE_ASKED_EVERY: Duration = Duration::from_millis(50);
 /// So often it is looked whether a checkpoint has let files go that only the last one names, before they are copied.
@@ -279,15 +281,16 @@ impl Shard {
 
     /// Keeps to `replica.alter.log.dirs.io.max.bytes.per.second`.
     async fn keep_to_move_rate(&self, began: Instant, bytes: u64) {
-        let image = self.image();
-        let rate = image.broker_values(&self.settings).text("replica.alter.log.dirs.io.max.bytes.per.second");
-        let rate = rate.and_then(|rate| rate.parse::<f64>().ok()).unwrap_or(f64::MAX) / self.shards as f64;
-        let due = Duration::try_from_secs_f64(bytes as f64 / rate.max(1.0)).unwrap_or(RETRY);
-        // It may be raised meanwhile.
-        let wait = due.saturating_sub(self.io.now().since(began)).min(RETRY);
-        match wait.is_zero() {
-            true => self.io.yield_now().await,
-            false => or(self.io.sleep(wait), self.moves.bell.rung_since(self.moves.bell.rings())).await,
+        let (seen, latest) = (self.moves.bell.rings(), self.io.now() + RETRY);
+        self.io.yield_now().await;
+        while self.moves.bell.rings() == seen && self.io.now() < latest {
+            let rate =
+                self.image().broker_values(&self.settings).number("replica.alter.log.dirs.io.max.bytes.per.second");
+            let due = Duration::from_secs_f64(bytes as f64 / (rate as f64 / self.shards as f64).max(1.0));
+            match due.saturating_sub(self.io.now().since(began)).min(RATE_IS_READ_EVERY) {
+                Duration::ZERO => break,
+                wait => or(self.io.sleep(wait), self.moves.bell.rung_since(seen)).await,
+            }
         }
     }
 

@@ -29,7 +29,8 @@ impl Shard {
     }
 
     pub(super) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
-        match self.partitions.borrow().get(id).filter(|partition| partition.serves()) {
+        // Any replica answers: `kafka-transactions find-hanging` asks a broker for all that it holds.
+        match self.partitions.borrow().get(id).filter(|partition| partition.is_held()) {
             Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }

@@ -459,7 +459,7 @@ pub async fn describe_producers(broker: &Rc<Broker>, call: &Call) -> Result<Answ
         for index in &topic.partition_indexes {
             pace.spend(1).await;
             let found = authorize(broker, call, Operation::Read, Resource::Topic(&topic.name))
-                .and_then(|()| route::find(broker, &image, &topic.name, *index));
+                .and_then(|()| route::find_anywhere(&image, &topic.name, *index).map(|(id, _)| id));
             named.push(found.map(|id| {
                 let next = asked.len();
                 *asked.entry(id).or_insert_with(|| {

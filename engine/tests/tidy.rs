@@ -158,8 +158,14 @@ fn no_modules_of_the_server_form_a_circle() {
 
 /// Where sockets and threads of the standard library may be used: in the backend of Io, and where the metrics are served
 /// and the log is written, on threads beside the cores.
-const BESIDE_IO: [&str; 4] =
-    ["engine/src/io/ring", "engine/src/io/uring", "server/src/logging.rs", "server/src/metrics.rs"];
+/// The client of `corelog cluster` is a process of its own, and no part of a broker.
+const BESIDE_IO: [&str; 5] = [
+    "server/src/operate/admin.rs",
+    "engine/src/io/ring",
+    "engine/src/io/uring",
+    "server/src/logging.rs",
+    "server/src/metrics.rs",
+];
 
 #[test]
 fn only_the_metrics_and_the_log_go_round_io() {

@@ -25,22 +25,13 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-VENV=${SOAK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv
-CLIENT=confluent-kafka==2.16.1
-if ! [ -f "$VENV/$CLIENT" ]; then
-  rm -rf "$VENV"; mkdir -p "$(dirname "$VENV")"
-  if ! python3 -m venv "$VENV" 2>/dev/null; then
-    root=; [ "$(id -u)" = 0 ] || root=sudo
-    $root apt-get update -qq && $root apt-get install -y -qq python3-venv >/dev/null
-    python3 -m venv "$VENV"
-  fi
-  "$VENV/bin/pip" install --quiet --disable-pip-version-check "$CLIENT" && touch "$VENV/$CLIENT"
-fi
+PYTHON_CACHE=${SOAK_CACHE:-${PYTHON_CACHE:-}}
+. "$ROOT/scripts/python-client.sh"
 for DIR in "$TARGET/release" "$TARGET/debug"; do [ ! -x "$DIR/corelog" ] || break; done
 BROKER=${BROKER:-$DIR/corelog} LOADGEN=${LOADGEN:-$DIR/loadgen}
 cd "$ROOT"
 "${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin judge
 [ -x "$LOADGEN" ] || { "${CARGO:-cargo}" build --quiet --release -p corelog-loadgen; LOADGEN=$TARGET/release/loadgen; }
 export PYTHONDONTWRITEBYTECODE=1
-exec "$VENV/bin/python" "$ROOT/scripts/soak/run.py" "$@" --broker "$BROKER" --loadgen "$LOADGEN" \
+exec "$PYTHON" "$ROOT/scripts/soak/run.py" "$@" --broker "$BROKER" --loadgen "$LOADGEN" \
   --judge "$TARGET/release/judge"

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Parser, Subcommand};
 
 use engine::limits::{LEAST_MEMORY_PER_CORE, OWN_DESCRIPTORS};
-use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine::metadata::brokers::{self, CLUSTER_LISTENER, Endpoint};
 use engine::node::{ClusterConfig, MaxDisk};
 use engine::replication::Patience;
 
@@ -197,9 +197,8 @@ impl Settings {
     /// The static level of this broker's configs: the settings, and what flags stand for under Kafka's names.
     pub fn static_configs(&self) -> BTreeMap<String, String> {
         let (host, port) = &self.advertise;
-        let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
         let of_flags = [
-            ("advertised.listeners", format!("PLAINTEXT://{host}:{port}")),
+            ("advertised.listeners", format!("PLAINTEXT://{}", brokers::address(host, port))),
             ("listeners", format!("PLAINTEXT://{}", self.listen)),
             ("log.dirs", shown(&self.data_dirs)),
         ];

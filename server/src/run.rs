@@ -78,8 +78,7 @@ pub async fn run_controller(io: Io, config: &NodeConfig) -> Result<(), Failure> 
         tracing::info!("stopped");
         Ok(())
     };
-    future::or(stopped, async { Err(engine::node::run_controller(io.clone(), config, Rc::default()).await.into()) })
-        .await
+    future::or(stopped, async { Err(engine::node::run_controller(io.clone(), config).await.into()) }).await
 }
 
 /// The first half of [`run_core`]: until the engine has started on all cores.

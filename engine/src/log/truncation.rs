@@ -65,12 +65,7 @@ pub(super) struct Below {
 /// `InvalidInput` if the log begins later, or was compacted there; `InvalidData` if what is to stay cannot be read. Then
 /// nothing is cut. Others are the disk's.
 pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
-    let is_free = || (!std::mem::replace(&mut log.borrow_mut().is_being_cut, true)).then_some(());
-    means.places.finished().until(is_free).await;
-    let result = truncate_still(means, log, at).await;
-    log.borrow_mut().is_being_cut = false;
-    means.places.finished().ring();
-    result
+    as_only_cut(means, log, truncate_still(means, log, at)).await
 }
 
 /// Empties a log, which goes on at `start` (rule R19 of the model `replication`). No pass of compaction is under way. That is durable
@@ -79,9 +74,14 @@ pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io:
 /// # Errors
 /// The disk's.
 pub(crate) async fn empty(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+    as_only_cut(means, log, empty_still(means, log, start)).await
+}
+
+/// Runs `work` when no other cut of the log is under way; meanwhile the log takes no batches.
+async fn as_only_cut<T>(means: &Means<'_>, log: &SharedLog, work: impl Future<Output = T>) -> T {
     let is_free = || (!std::mem::replace(&mut log.borrow_mut().is_being_cut, true)).then_some(());
     means.places.finished().until(is_free).await;
-    let result = empty_still(means, log, start).await;
+    let result = work.await;
     log.borrow_mut().is_being_cut = false;
     means.places.finished().ring();
     result

@@ -28,9 +28,13 @@ pub struct Endpoint {
 impl Endpoint {
     /// As `HOST:PORT`.
     pub fn address(&self) -> String {
-        let Endpoint { host, port, .. } = self;
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+        address(&self.host, self.port)
     }
+}
+
+/// As `HOST:PORT`; an address of IPv6 stands in brackets.
+pub fn address(host: &str, port: impl std::fmt::Display) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// A broker.

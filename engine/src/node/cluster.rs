@@ -61,17 +61,17 @@ impl NodeConfig {
     }
 }
 
-/// Runs a node that is a controller and no broker, on one core, until it cannot go on; gives why. `member` is its own from now on.
+/// Runs a node that is a controller and no broker, on one core, until it cannot go on; gives why.
 ///
 /// # Panics
 /// If the config names no cluster.
-pub async fn run_controller(io: Io, config: &NodeConfig, member: Rc<Member>) -> StartError {
+pub async fn run_controller(io: Io, config: &NodeConfig) -> StartError {
     let run = async {
         let data_dir = &config.data_dirs[0];
         let lock_file = claim(&io, data_dir).await?;
         identity::claim_for(&io, &lock_file, data_dir, config.node_id).await?;
         let config = config.of_member(config.cluster.as_ref().expect("a controller has a cluster"), data_dir);
-        member.run(io.clone(), config).await.map_err(|error| StartError(error.to_string()))
+        Rc::<Member>::default().run(io.clone(), config).await.map_err(|error| StartError(error.to_string()))
     };
     run.await.expect_err("it goes on until it cannot")
 }

@@ -75,10 +75,16 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
     })
 }
 
+/// The partition of the internal topic that a key belongs to, whoever leads it; `None` without that topic.
+pub fn partition_anywhere(image: &MetadataImage, kind: Kind, key: &str) -> Option<PartitionId> {
+    let topic = image.topic(kind.topic())?;
+    Some(PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) })
+}
+
 /// The broker that is the key's coordinator; `None` if there is none.
 pub fn leader(image: &MetadataImage, kind: Kind, key: &str) -> Option<i32> {
-    let topic = image.topic(kind.topic())?;
-    let state = topic.partitions.get(usize::try_from(partition_of(key, topic.partitions.len())).ok()?)?;
+    let id = partition_anywhere(image, kind, key)?;
+    let state = image.partition(id.topic_id, id.partition)?;
     (state.leader >= 0).then_some(state.leader)
 }
 
@@ -165,11 +171,8 @@ pub fn ask_anywhere(
     key: &str,
     request: coordinator::Request,
 ) -> impl Future<Output = coordinator::Reply> + use<> {
-    let ask = |topic: &Topic| {
-        let id = PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) };
-        core.ask_leader(id, Request::Coordinate(id, request))
-    };
-    let asked = core.image().topic(kind.topic()).map(|topic| ask(topic));
+    let asked =
+        partition_anywhere(&core.image(), kind, key).map(|id| core.ask_leader(id, Request::Coordinate(id, request)));
     async move {
         let Some(asked) = asked else { return ErrorCode::NotCoordinator.into() };
         match asked.await {

@@ -76,11 +76,7 @@ pub async fn finish_initialization(
 }
 
 /// The leaders of share partitions, whose recorded state has been changed, load it anew.
-pub async fn load_anew(
-    core: &Core,
-    group: &str,
-    partitions: impl Iterator<Item = (Uuid, i32)>,
-) -> Result<(), Stopping> {
+pub async fn load_anew(core: &Core, group: &str, partitions: impl Iterator<Item = (Uuid, i32)>) {
     let tell = |(topic_id, partition)| {
         let id = PartitionId { topic_id, partition };
         core.ask_leader(id, Request::ShareForget(SharesOf { group: group.to_owned(), ids: vec![id] }))
@@ -92,7 +88,6 @@ pub async fn load_anew(
             told.await;
         }
     }
-    Ok(())
 }
 
 /// Asks the share coordinators about share partitions, many at once; gives one answer for each, in their order.

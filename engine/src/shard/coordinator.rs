@@ -357,7 +357,7 @@ impl Shard {
         }
     }
 
-    fn leads_in(&self, id: PartitionId) -> Option<i32> {
+    pub(super) fn leads_in(&self, id: PartitionId) -> Option<i32> {
         self.partitions.borrow().get(&id)?.leads_in()
     }
 

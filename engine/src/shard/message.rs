@@ -310,6 +310,13 @@ pub struct ReadFrom {
     pub of_any_replica: bool,
 }
 
+impl ReadFrom {
+    /// Of a reader that only the leader answers, and that knows no epochs.
+    pub fn new(id: PartitionId, offset: i64, max_bytes: usize) -> ReadFrom {
+        ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes, of_any_replica: false }
+    }
+}
+
 /// A run of another replica's segment.
 #[derive(Debug, Clone, Copy)]
 pub struct RunOf {

@@ -12,7 +12,7 @@ use super::message::{
     ActiveProducer, EndTransactionMarker, Guard, MarkerPart, PartitionId, Produced, Reply, Request, Verification,
     VerifyTransaction,
 };
-use super::partition::{Awaited, Partition};
+use super::partition::Awaited;
 use super::purgatory::PendingProduce;
 use super::reply::ReplyTo;
 use crate::coordinator::{Markers, Producer};
@@ -113,11 +113,12 @@ impl Shard {
             .iter()
             .flat_map(|(topic, indexes)| indexes.iter().map(|index| (topic.clone(), *index)))
             .collect();
-        let leads_in = || self.partitions.borrow().get(&coordinator).and_then(Partition::leads_in);
-        let (mut pause, epoch) = (FIRST_PAUSE, leads_in());
+        let (mut pause, epoch) = (FIRST_PAUSE, self.leads_in(coordinator));
         loop {
             // Under a later epoch of this broker they could end a transaction that another coordinator has begun since.
-            let Some(epoch) = epoch.filter(|_| epoch == leads_in() && self.coordinators.has_seat(coordinator)) else {
+            let Some(epoch) =
+                epoch.filter(|_| epoch == self.leads_in(coordinator) && self.coordinators.has_seat(coordinator))
+            else {
                 return false;
             };
             left = self.write_once(epoch, markers, left).await;

@@ -107,14 +107,7 @@ impl Broker {
     /// A reader of a partition who has no wishes.
     pub(crate) fn from(&self, partition: i32, offset: i64) -> ReadFrom {
         let id = self.id(partition);
-        ReadFrom {
-            id,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
-            offset,
-            max_bytes: 1 << 20,
-            of_any_replica: false,
-        }
+        ReadFrom::new(id, offset, 1 << 20)
     }
 
     /// Reads partitions that have the same owner.

@@ -89,14 +89,7 @@ async fn read_all(core: Core, partition: i32) -> BTreeMap<i64, String> {
     let Some(id) = partition_id(&core, partition) else { return values };
     loop {
         let offset = values.last_key_value().map_or(0, |(offset, _)| offset + 1);
-        let from = ReadFrom {
-            id,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
-            offset,
-            max_bytes: 1 << 20,
-            of_any_replica: false,
-        };
+        let from = ReadFrom::new(id, offset, 1 << 20);
         let read = Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts: vec![from] };
         let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), Request::Read(read)).await else {
             panic!("a running node answers");

@@ -382,14 +382,7 @@ impl Client {
 
     async fn read_at(&self, partition: i32, offset: i64) -> Option<ReadPart> {
         let id = self.id(partition)?;
-        let from = ReadFrom {
-            id,
-            current_leader_epoch: -1,
-            last_fetched_epoch: -1,
-            offset,
-            max_bytes: 1 << 20,
-            of_any_replica: false,
-        };
+        let from = ReadFrom::new(id, offset, 1 << 20);
         let read = Read { read_committed: false, max_bytes: 4_000, first_whole: true, parts: vec![from] };
         match self.ask(id, Request::Read(read)).await {
             Some(Reply::Read(mut parts)) => Some(parts.remove(0)),

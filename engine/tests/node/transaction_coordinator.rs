@@ -262,14 +262,7 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
         assert_eq!(last_stable_offset, high_watermark, "every transaction of {partition} has ended");
         let (mut values, mut offset) = (BTreeMap::new(), 0);
         while offset < high_watermark {
-            let from = ReadFrom {
-                id,
-                current_leader_epoch: -1,
-                last_fetched_epoch: -1,
-                offset,
-                max_bytes: 1000,
-                of_any_replica: false,
-            };
+            let from = ReadFrom::new(id, offset, 1000);
             let read =
                 Request::Read(Read { read_committed: true, max_bytes: 1000, first_whole: true, parts: vec![from] });
             let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), read).await else {

@@ -200,14 +200,7 @@ pub(crate) struct Seen {
 
 async fn read(core: &Core, partition: i32, offset: i64, read_committed: bool) -> ReadPart {
     let id = PartitionId { topic_id: core.image().topic("t").expect("it was made").id, partition };
-    let from = ReadFrom {
-        id,
-        current_leader_epoch: -1,
-        last_fetched_epoch: -1,
-        offset,
-        max_bytes: 100_000,
-        of_any_replica: false,
-    };
+    let from = ReadFrom::new(id, offset, 100_000);
     let read = Read { read_committed, max_bytes: 100_000, first_whole: true, parts: vec![from] };
     match core.request(owner(id, core.shards()), Request::Read(read)).await {
         Some(Reply::Read(mut parts)) => parts.remove(0),

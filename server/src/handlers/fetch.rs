@@ -214,7 +214,9 @@ impl<'a> Gathering<'a> {
             let nearer = id.ok().zip(rack).and_then(|(id, rack)| follower_in(rack, broker, &image, id));
             parts.push(Part { id, result: failed(id.err().unwrap_or(ErrorCode::None)), seen: 0, nearer });
         }
-        keep_who_comes_back(call, fetch, &mut parts);
+        if rack.is_some() {
+            keep_who_comes_back(call, fetch, &mut parts);
+        }
         let groups = fan.into_groups();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes);
         // More than the quota's windows hold could never be within it.
@@ -452,8 +454,7 @@ fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey)
         TopicKey::Id(id) => image.topics.get(id).ok_or(ErrorCode::UnknownTopicId)?,
     };
     may_read(&topic.name)?;
-    route::partition_state(topic, key.partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    Ok(PartitionId { topic_id: topic.id, partition: key.partition })
+    route::find_any_partition(topic, key.partition)
 }
 
 /// A follower in sync in that rack, if this broker leads and stands in another (Kafka's `RackAwareReplicaSelector`).

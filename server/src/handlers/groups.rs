@@ -331,7 +331,7 @@ async fn forget_states(broker: &Broker, call: &Call, ids: &[Str<'_>]) -> Result<
             Ok(deleted) => {
                 let outcomes = node::share_groups::forget(&broker.core, id, &deleted).await?;
                 let flat = deleted.partitions.iter().flat_map(|(topic, all)| all.iter().map(|index| (*topic, *index)));
-                node::share_groups::load_anew(&broker.core, id, flat).await?;
+                node::share_groups::load_anew(&broker.core, id, flat).await;
                 outcomes.values().find_map(|outcome| outcome.err()).map(|(error, _)| error)
             }
         };

@@ -168,7 +168,8 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
             for partition in &topic.partitions {
                 pace.spend(1).await;
                 let found = known.and_then(|to| {
-                    let (id, state) = route::find_anywhere(&image, &topic.name, *partition)?;
+                    let id = route::find_anywhere(&image, &topic.name, *partition)?;
+                    let state = image.partition(id.topic_id, id.partition).expect("it was found");
                     state.replicas.contains(&broker.node_id()).then_some((id, to)).ok_or(ErrorCode::ReplicaNotAvailable)
                 });
                 if let Ok((id, to)) = found {

@@ -48,7 +48,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                 check_timestamp(asked.timestamp, call.version)?;
                 let once = counts[&(&*topic.name, asked.partition_index)] == 1;
                 once.then_some(()).ok_or(ErrorCode::InvalidRequest)?;
-                route::find_anywhere(&image, &topic.name, asked.partition_index).map(|(id, _)| id)
+                route::find_anywhere(&image, &topic.name, asked.partition_index)
             });
             if let Ok(id) = found {
                 let (current_leader_epoch, timestamp) = (asked.current_leader_epoch, asked.timestamp);
@@ -113,7 +113,7 @@ pub async fn for_leader_epoch(broker: &Rc<Broker>, call: &Call) -> Result<Answer
         for asked in &topic.partitions {
             pace.spend(1).await;
             let found = authorize(broker, call, Operation::Describe, Resource::Topic(&topic.topic))
-                .and_then(|()| route::find_anywhere(&image, &topic.topic, asked.partition).map(|(id, _)| id));
+                .and_then(|()| route::find_anywhere(&image, &topic.topic, asked.partition));
             if let Ok(id) = found {
                 let (current_leader_epoch, leader_epoch) = (asked.current_leader_epoch, asked.leader_epoch);
                 fan.add(id, ended.len(), EpochEnd { id, current_leader_epoch, leader_epoch });

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use engine::controller::voters::{NodeState, QuorumState};
 use engine::controller::{ControllerReply, ControllerRequest};
 use engine::metadata::MetadataImage;
-use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter};
+use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
@@ -109,8 +109,7 @@ fn quorum_of(state: &QuorumState, topic: &str, partition_index: i32) -> Response
 pub async fn add_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AddRaftVoterRequest<'_> = call.decode()?;
     let listener = request.listeners.first().filter(|listener| listener.host.len() <= MOST_HOST_BYTES);
-    let address =
-        listener.map(|it| Endpoint { listener: String::new(), host: it.host.to_string(), port: it.port }.address());
+    let address = listener.map(|it| address(&it.host, it.port));
     let voter = Voter { directory_id: request.voter_directory_id, address: address.unwrap_or_default() };
     let result = match may_change(broker, call, request.cluster_id.as_deref()) {
         Ok(()) => have_done(broker, ControllerRequest::AddVoter(request.voter_id, voter)).await?,

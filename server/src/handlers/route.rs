@@ -47,18 +47,21 @@ pub fn find(broker: &Broker, image: &MetadataImage, topic: &str, partition: i32)
     find_partition(broker, find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
-/// A partition of the topic of that name, whoever leads it, and its state.
+/// A partition of the topic, whoever leads it.
 ///
 /// # Errors
 /// UNKNOWN_TOPIC_OR_PARTITION.
-pub fn find_anywhere<'i>(
-    image: &'i MetadataImage,
-    topic: &str,
-    partition: i32,
-) -> Result<(PartitionId, &'i PartitionState), ErrorCode> {
-    let topic = find_topic(image, topic, Uuid::ZERO)?;
-    let state = partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    Ok((PartitionId { topic_id: topic.id, partition }, state))
+pub fn find_any_partition(topic: &Topic, partition: i32) -> Result<PartitionId, ErrorCode> {
+    partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    Ok(PartitionId { topic_id: topic.id, partition })
+}
+
+/// One of the topic of that name.
+///
+/// # Errors
+/// UNKNOWN_TOPIC_OR_PARTITION.
+pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Result<PartitionId, ErrorCode> {
+    find_any_partition(find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
 /// Parts of a request on their way to the shards that own their partitions.
@@ -148,7 +151,7 @@ impl<'b> Leaders<'b> {
     /// The leader and its epoch, to be named in the answer.
     pub fn name(&mut self, id: PartitionId) -> Option<(i32, i32)> {
         let image = self.broker.image();
-        let state = partition_state(image.topics.get(&id.topic_id)?, id.partition)?;
+        let state = image.partition(id.topic_id, id.partition)?;
         if !self.named.contains(&state.leader) {
             self.named.push(state.leader);
         }

@@ -221,7 +221,7 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
             Ok(ShareGroupReply::AlterOffsets(Ok((altered, initialization)))) => {
                 let outcomes = node::share_groups::begin(&broker.core, &group, &initialization).await?;
                 node::share_groups::finish_initialization(&broker.core, &group, &outcomes).await?;
-                node::share_groups::load_anew(&broker.core, &group, outcomes.keys().copied()).await?;
+                node::share_groups::load_anew(&broker.core, &group, outcomes.keys().copied()).await;
                 responses.extend(altered.into_iter().map(|topic| with_outcomes(topic, &outcomes)));
             }
             Ok(ShareGroupReply::AlterOffsets(Err(Failure(error, why)))) => return refuse(error, &why),
@@ -309,7 +309,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let forgotten: BTreeSet<Uuid> =
         outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(topic, _)| *topic).collect();
     let flat = deleted.partitions.iter().flat_map(|(topic, all)| all.iter().map(|index| (*topic, *index)));
-    node::share_groups::load_anew(&broker.core, &group, flat).await?;
+    node::share_groups::load_anew(&broker.core, &group, flat).await;
     if !forgotten.is_empty() {
         let asked = ShareGroupRequest::FinishDeleteOffsets { group: group.clone(), topics: forgotten };
         if let Err(error) = node::share_groups::ask(&broker.core, &group, asked).await? {

@@ -233,11 +233,10 @@ async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) ->
         return Ok(error);
     }
     // The group's coordinator may be on any broker.
-    let Some(count) = broker.image().topic(Kind::Group.topic()).map(|topic| topic.partitions.len()) else {
+    let Some(id) = node::coordinators::partition_anywhere(&broker.image(), Kind::Group, &request.group_id) else {
         return Ok(ErrorCode::CoordinatorNotAvailable);
     };
-    let partitions =
-        [(Kind::Group.topic().to_owned(), [coordinator::partition_of(&request.group_id, count)].into())].into();
+    let partitions = [(Kind::Group.topic().to_owned(), [id.partition].into())].into();
     let add = TransactionRequest::AddPartitions {
         transactional_id: request.transactional_id.to_string(),
         producer: Producer { id: request.producer_id, epoch: request.producer_epoch },
@@ -412,7 +411,7 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
         for topic in &asked.topics {
             for index in &topic.partition_indexes {
                 pace.spend(1).await;
-                let found = allowed.and_then(|()| route::find_anywhere(&image, &topic.name, *index).map(|(id, _)| id));
+                let found = allowed.and_then(|()| route::find_anywhere(&image, &topic.name, *index));
                 if let Ok(id) = found {
                     fan.add(id, results.len(), MarkerPart { id, marker, bumped: false });
                 }
@@ -459,7 +458,7 @@ pub async fn describe_producers(broker: &Rc<Broker>, call: &Call) -> Result<Answ
         for index in &topic.partition_indexes {
             pace.spend(1).await;
             let found = authorize(broker, call, Operation::Read, Resource::Topic(&topic.name))
-                .and_then(|()| route::find_anywhere(&image, &topic.name, *index).map(|(id, _)| id));
+                .and_then(|()| route::find_anywhere(&image, &topic.name, *index));
             named.push(found.map(|id| {
                 let next = asked.len();
                 *asked.entry(id).or_insert_with(|| {

@@ -5,6 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use engine::metadata::brokers::address;
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
@@ -67,7 +68,7 @@ impl Quorum {
         let now_ms = state.current_voters.iter().map(|it| it.last_fetch_timestamp).max().unwrap_or(0);
         let address = |id| {
             let listener = response.nodes.iter().find(|node| node.node_id == id)?.listeners.first()?;
-            Some(address(&listener.host, listener.port.into()))
+            Some(address(&listener.host, listener.port))
         };
         let node = |it: &ReplicaState, is_voter| QuorumNode {
             id: it.replica_id,
@@ -162,11 +163,6 @@ fn open(address: &str) -> io::Result<TcpStream> {
     let stream = result?;
     stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
     Ok(stream)
-}
-
-/// As `HOST:PORT`.
-pub(super) fn address(host: &str, port: i32) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 pub(super) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {

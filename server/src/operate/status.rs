@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use engine::metadata::brokers::address;
 use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
 use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use serde::Serialize;
 
-use super::admin::{Admin, Quorum, address, outcome};
+use super::admin::{Admin, Quorum, outcome};
 
 /// The table names no more partitions than these.
 const MOST_SHOWN: usize = 20;

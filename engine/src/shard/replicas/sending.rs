@@ -151,7 +151,7 @@ impl Shard {
         let most =
             limits.iter().map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize).fold(PIECE_BYTES, usize::min);
         let found = self.read_log(&log, offsets.start, end, most, true).await;
-        let is_same = self.partitions.borrow().get(&id).is_some_and(|it| it.leads_in() == epoch);
+        let is_same = self.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
             return Ok(());

@@ -71,14 +71,7 @@ impl Shard {
         // Again when the log begins later than was known, or is damaged there.
         for _ in 0..READS_AT_ONCE {
             let Some((load, offset)) = self.share_offset(id, group, &rules.rules)? else { return Ok(None) };
-            let from = ReadFrom {
-                id,
-                current_leader_epoch: -1,
-                last_fetched_epoch: -1,
-                offset,
-                max_bytes,
-                of_any_replica: false,
-            };
+            let from = ReadFrom::new(id, offset, max_bytes);
             let read = self.read_part(&from, rules.read_committed, max_bytes, at_least_one).await;
             match read.error {
                 ErrorCode::None => {

@@ -250,9 +250,9 @@ impl Member {
         own.is_some_and(|own| self.image().incarnation(own.node_id) == Some(own.incarnation))
     }
 
-    /// When it has last heard the active controller.
-    pub(super) fn controller_heard(&self) -> Option<Instant> {
-        self.controller.get().map(|heard| heard.at)
+    /// The active controller, as it has last heard it.
+    pub(super) fn controller(&self) -> Option<Heard> {
+        self.controller.get()
     }
 
     /// The round has a newer image.

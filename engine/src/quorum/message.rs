@@ -29,7 +29,7 @@ pub(super) enum Message {
     Word(Word),
     /// From a broker to the active controller, with its nonce.
     Register(Box<Registration>, u64),
-    /// From the active controller: why a broker is not registered.
+    /// Why a broker is not registered: from the active controller, or from another voter to who has the controller's id.
     NotRegistered(String),
     /// From the active controller to who has no vote: committed entries from that index on, each with its term.
     Entries(u64, Vec<(u64, Bytes)>),

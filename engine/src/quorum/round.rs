@@ -13,6 +13,7 @@ use futures_lite::future::or;
 
 use super::active::Active;
 use super::desk::Desk;
+use super::forwarder::Heard;
 use super::founding::{Founder, Founding, Hello, Identity, Wait};
 use super::member::{Member, MemberConfig};
 use super::message::{Beat, Lease, Message, Word};
@@ -44,6 +45,8 @@ pub(super) struct Round<'a> {
     founder: Option<Founder>,
     next_hello: Instant,
     next_reminder: Instant,
+    /// When it was last told why its broker is not registered.
+    turned_away: Option<Instant>,
 }
 
 /// What a node has that belongs to a cluster.
@@ -78,6 +81,7 @@ impl<'a> Round<'a> {
             founder,
             next_hello: io.now(),
             next_reminder: io.now() + REMINDER,
+            turned_away: None,
         };
         peers.set_book(round.address_book(&MetadataImage::default()));
         round
@@ -156,7 +160,8 @@ impl<'a> Round<'a> {
                 .await?;
             self.say_hello(false);
             self.look_at_founding(parts.voter.log()).await?;
-            if io.now().since(self.member.controller_heard().unwrap_or(began)) > REMINDER {
+            let last_news = self.member.controller().map(|heard| heard.at).max(self.turned_away);
+            if io.now().since(last_news.unwrap_or(began)) > REMINDER {
                 self.remind(|| {
                     "no controller is heard: a majority of the voters has to be up, and within reach".to_owned()
                 });
@@ -254,7 +259,10 @@ impl<'a> Round<'a> {
             Message::Register(registration, echo) => {
                 drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
             }
-            Message::NotRegistered(why) => self.remind(|| format!("this broker is not registered yet: {why}")),
+            Message::NotRegistered(why) => {
+                self.turned_away = Some(self.io.now());
+                self.remind(|| format!("this broker is not registered yet: {why}"));
+            }
             Message::Entries(first, entries) => {
                 (first..).zip(entries).try_for_each(|(index, (term, data))| active.apply(index, term, data))?;
             }
@@ -281,11 +289,24 @@ impl<'a> Round<'a> {
             let is_alive = image.incarnation(from.node_id) == Some(from.incarnation) && !image.is_fenced(from.node_id);
             let lease = is_alive.then(|| Lease { sent: beat.sent, unconfirmed: voter.unconfirmed() });
             self.peers.answer(from, Message::Word(Word { term, committed: image.offset, nonce, lease }));
+        } else if self.has_id_of_controller(from, &beat, &image) {
+            // What it has for the controller it sends to itself, so that only the other voters can tell it.
+            let why =
+                format!("Another process is node {}, and lives. Give this one a --node-id of its own.", from.node_id);
+            self.peers.answer(from, Message::NotRegistered(why));
         } else if beat.applied < image.offset {
             // F7: the controller may be none of those that it knows.
             let addresses = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone())).collect();
             self.peers.answer(from, Message::Voters(image.offset, addresses));
         }
+    }
+
+    /// Whether the beat is of another disk than the active controller's, under that one's id.
+    fn has_id_of_controller(&self, from: Sender, beat: &Beat, image: &MetadataImage) -> bool {
+        let is_alive =
+            |heard: Heard| heard.node_id == from.node_id && self.io.now().since(heard.at) < self.config.timing.lease;
+        self.member.controller().is_some_and(is_alive)
+            && image.voters.get(&from.node_id).is_some_and(|voter| voter.directory_id != beat.directory_id)
     }
 
     /// Has written and sent what Raft wants, and shows what is committed.

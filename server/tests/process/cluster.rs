@@ -306,9 +306,14 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
 fn a_second_node_with_an_id_is_told_so_and_disturbs_nobody() {
     let mut cluster = Cluster::of_three(5, &[1]);
     let advertised = cluster.address(3, 14_001).to_string();
-    cluster.start(3, &["--node-id", "1", "--cluster-advertise", &advertised]);
-    cluster.await_said(3, "this broker is not registered yet");
-    assert_eq!((cluster.values(0), cluster.leader(0)), (vec!["first".to_owned()], Some(1)));
+    let controller = cluster.await_status(0, "a whole cluster", is_whole)["controller"].as_i64().expect("there is one");
+    // The active controller's id and another; one of them is the leader's.
+    for id in [controller, if controller == 1 { 0 } else { 1 }] {
+        cluster.start(3, &["--node-id", &id.to_string(), "--cluster-advertise", &advertised]);
+        cluster.await_said(3, "this broker is not registered yet");
+        assert_eq!((cluster.values(0), cluster.leader(0)), (vec!["first".to_owned()], Some(1)));
+        cluster.lose_disk(3);
+    }
 }
 
 #[test]

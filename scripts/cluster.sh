@@ -4,9 +4,10 @@
 #   scripts/cluster.sh start N [RACKS]   N fresh nodes with the ids 0 to N-1; RACKS has one for each, with commas
 #   stop|kill|pause|resume ID            SIGTERM, SIGKILL (both wait for the end), SIGSTOP, SIGCONT
 #   restart|launch ID                    starts it again on its data; restart waits until it serves
-#   bootstrap | ids | alive | pid ID | log ID [LINES] | wipe (ends all, and deletes their data)
+#   bootstrap | controllers | ids | alive | pid ID | log ID [LINES] | wipe (ends all, and deletes their data)
 #   cut A B | cut A clients | dial A B | heal | netup | netdown   only with CLUSTER_NET; else they end with 77
-# Node ID serves clients on CLUSTER_PORT (24000) + 10 * ID, other nodes on the port after that, and its metrics on the next.
+# Node ID serves clients on CLUSTER_PORT (24000) + 10 * ID, other nodes on the port after that, its metrics on the next, and then, if it is
+# a controller, clients with bootstrap.controllers.
 #   BROKER           the binary [the release build, which is made]
 #   CLUSTER_DIR      data, logs, pids            CLUSTER_LOGDIRS   data directories of each node [1]
 #   CLUSTER_SET      settings, 'k=v;k=v'         CLUSTER_FLAGS     more flags for each node
@@ -81,11 +82,13 @@ start() {
     esac
     for id in "${controllers[@]}"; do voters+=("$id@127.0.0.1:$(port "$id" 1)"); done
     seq 0 $((count - 1)) > "$dir/ids"
-    printf '%s\n' "${controllers[@]}" | cat - "$dir/ids" | sort -nu > "$dir/all"
+    printf '%s\n' "${controllers[@]}" > "$dir/controllers"
+    cat "$dir/controllers" "$dir/ids" | sort -nu > "$dir/all"
     for id in $(list all); do
         command=("${BROKER:-$root/target/release/corelog}" --node-id "$id" --controllers "$(joined "${voters[@]}")"
             --cluster-listen "127.0.0.1:$(port "$id" 1)" --listen "127.0.0.1:$(port "$id")"
             --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --metrics "127.0.0.1:$(port "$id" 2)")
+        ! grep -qx "$id" "$dir/controllers" || command+=(--controller-listen "127.0.0.1:$(port "$id" 3)")
         [ "$id" -lt 3000 ] || command+=(--roles controller)
         [ "$id" -ge 3000 ] || [ -z "${racks[$id]:-}" ] || command+=(--rack "${racks[$id]}")
         for number in $(seq 0 $((${CLUSTER_LOGDIRS:-1} - 1))); do command+=(--data-dir "$dir/$id/data$number"); done
@@ -95,7 +98,7 @@ start() {
         printf '%s\n' "${command[@]}" ${CLUSTER_FLAGS:-} > "$dir/$id/command"
         launch "$id"
     done
-    for id in $(list ids); do wait_for "$id"; done
+    for id in $(list all); do wait_for "$id"; done
 }
 
 end() {
@@ -112,20 +115,20 @@ wipe() {
     for id in $(list all); do end "$id" KILL; done
     net_down
     for id in $(list all); do rm -rf "${dir:?}/$id"; done
-    rm -f "$dir/ids" "$dir/all"
+    rm -f "$dir/ids" "$dir/controllers" "$dir/all"
 }
 
-bootstrap() {
-    local addresses=() id
-    for id in $(list ids); do addresses+=("127.0.0.1:$(port "$id")"); done
-    joined "${addresses[@]}"
+addresses() {
+    local all=() id
+    for id in $(list "$1"); do all+=("127.0.0.1:$(port "$id" "$2")"); done
+    joined "${all[@]}"
 }
 
 verb=${1:-}
 shift || true
 # shellcheck disable=SC2046
 case $verb in
-    '') start 3; echo "Three nodes serve $(bootstrap), with data and logs in $dir. scripts/cluster.sh wipe ends them.";;
+    '') start 3; echo "Three nodes serve $(addresses ids 0), with data and logs in $dir. scripts/cluster.sh wipe ends them.";;
     start) start "$@";;
     stop) end "$1" TERM;;
     kill) end "$1" KILL;;
@@ -136,9 +139,8 @@ case $verb in
     # What is acknowledged is on stable storage: no start asks how the last process has ended.
     unclean) ! alive "$1" || die "node $1 runs";;
     wipe) wipe;;
-    bootstrap) bootstrap;;
-    # No controller serves Kafka's protocol.
-    controllers) echo;;
+    bootstrap) addresses ids 0;;
+    controllers) addresses controllers 3;;
     ids) list ids | xargs;;
     alive) for id in $(list ids); do alive "$id" && echo -n "$id "; done; echo;;
     pid) list "$1/pid";;

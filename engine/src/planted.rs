@@ -14,6 +14,10 @@ pub enum Bug {
     CatchUpPastTombstones,
     /// A follower takes batches before the bounds that come with them are durable (K5, K7).
     BoundsNotCheckpointed,
+    /// A batch with the sequence of one in a transaction that has ended is answered as its repetition.
+    RepeatsEndedTransaction,
+    /// A compacted replica goes on with its log after an unclean election (K10).
+    HolesKeptAcrossUnclean,
     /// acks=all is answered when the leader has the batch.
     AcknowledgesAlone,
     /// A deposed controller takes an image that its successor has sent it for the outcome of its own entry.
@@ -289,7 +293,13 @@ impl Bug {
     ];
 
     /// Errors of a cluster's brokers: the simulation of `server` plants them.
-    pub const OF_CLUSTERS: [Bug; 3] = [Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones, Bug::BoundsNotCheckpointed];
+    pub const OF_CLUSTERS: [Bug; 5] = [
+        Bug::RepeatsEndedTransaction,
+        Bug::HolesKeptAcrossUnclean,
+        Bug::AcknowledgesAlone,
+        Bug::CatchUpPastTombstones,
+        Bug::BoundsNotCheckpointed,
+    ];
 
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
     pub const OF_REPLICATION: [Bug; 31] = [

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::accounts::Class;
@@ -246,10 +247,8 @@ pub struct ReplicationStats {
     pub isr_shrinks: Counter,
     /// See [`ReplicationStats::isr_shrinks`].
     pub isr_expands: Counter,
-    /// Bytes of batches that were sent to followers.
-    pub sent_bytes: Counter,
-    /// And that have come from leaders.
-    pub received_bytes: Counter,
+    /// By the other broker.
+    peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
     /// Damaged runs that were written again from another replica.
     pub repaired_runs: Counter,
     /// Partitions that it leads with a replica outside of the ISR, of those that no reassignment is adding.
@@ -264,6 +263,35 @@ pub struct ReplicationStats {
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.
     pub is_controller: Gauge,
+    /// Entries of the metadata that are committed, and that clients do not see here yet.
+    pub metadata_lag: Gauge,
+    /// Requests that wait at the active controller, for their turn or for their entry.
+    pub controller_queue: Gauge,
+    /// From the proposal of an entry until the active controller has applied it.
+    pub controller_commits: Histogram,
+}
+
+impl ReplicationStats {
+    /// The figures of that broker. It takes a lock: who counts keeps them for as long as a connection.
+    pub(crate) fn peer(&self, broker: i32) -> Arc<PeerStats> {
+        self.peers.lock().expect("no holder of the lock panics").entry(broker).or_default().clone()
+    }
+
+    /// Those of all brokers that the core has had to do with.
+    pub fn peers(&self) -> BTreeMap<i32, Arc<PeerStats>> {
+        self.peers.lock().expect("no holder of the lock panics").clone()
+    }
+}
+
+/// What goes between a core and another broker.
+#[derive(Debug, Default)]
+pub struct PeerStats {
+    /// Bytes of batches that were sent to it as a follower.
+    pub sent_bytes: Counter,
+    /// And that have come from it as a leader.
+    pub received_bytes: Counter,
+    /// Records of the core's leaders that it does not have on stable storage.
+    pub lag: Gauge,
 }
 
 /// The connections of a core.
@@ -283,8 +311,8 @@ pub struct ConnectionStats {
 pub struct CoreStats {
     /// When the core last ran its tasks, in nanoseconds of [`crate::io::Io::now`]; 0 before it first did.
     pub heartbeat_ns: Counter,
-    /// 1 while produce is refused because the disk is full or has failed.
-    pub refuses_produce: Gauge,
+    /// 1 while produce is refused because the disk is full or has failed; of a node that is no broker, while it hears no controller.
+    pub is_unready: Gauge,
     /// Partitions that the core owns.
     pub partitions: Gauge,
     /// By API.
@@ -317,7 +345,7 @@ impl Default for CoreStats {
     fn default() -> CoreStats {
         CoreStats {
             heartbeat_ns: Counter::default(),
-            refuses_produce: Gauge::default(),
+            is_unready: Gauge::default(),
             partitions: Gauge::default(),
             apis: std::array::from_fn(|_| ApiStats::default()),
             stages: Stages::default(),

@@ -1,5 +1,6 @@
 //! The APIs that are served, each once.
 
+use engine::metadata::brokers::EndpointType;
 use engine::protocol::ApiKey;
 
 /// Declares the APIs that are served: whoever matches on [`Api`] has to serve all that is listed here.
@@ -101,4 +102,40 @@ served! {
     DescribeShareGroupOffsets,
     AlterShareGroupOffsets,
     DeleteShareGroupOffsets,
+}
+
+impl Api {
+    /// Whether it is served to who comes by such an endpoint. A controller's has what needs no shard, as Kafka's (KIP-919).
+    pub fn is_served_at(self, endpoint_type: EndpointType) -> bool {
+        endpoint_type == EndpointType::Broker
+            || matches!(
+                self,
+                Api::SaslHandshake
+                    | Api::ApiVersions
+                    | Api::CreateTopics
+                    | Api::DeleteTopics
+                    | Api::DescribeAcls
+                    | Api::CreateAcls
+                    | Api::DeleteAcls
+                    | Api::DescribeConfigs
+                    | Api::AlterConfigs
+                    | Api::SaslAuthenticate
+                    | Api::CreatePartitions
+                    | Api::CreateDelegationToken
+                    | Api::RenewDelegationToken
+                    | Api::ExpireDelegationToken
+                    | Api::ElectLeaders
+                    | Api::IncrementalAlterConfigs
+                    | Api::AlterPartitionReassignments
+                    | Api::ListPartitionReassignments
+                    | Api::AlterClientQuotas
+                    | Api::AlterUserScramCredentials
+                    | Api::DescribeQuorum
+                    | Api::UpdateFeatures
+                    | Api::DescribeCluster
+                    | Api::UnregisterBroker
+                    | Api::AddRaftVoter
+                    | Api::RemoveRaftVoter
+            )
+    }
 }

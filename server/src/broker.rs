@@ -38,6 +38,8 @@ pub struct BrokerConfig {
     pub node: Arc<NodeConfig>,
     /// Where to listen; port 0 takes a free one.
     pub listen: SocketAddr,
+    /// Where to listen as a controller, if anywhere.
+    pub controller_listen: Option<SocketAddr>,
     /// The host that clients are told to connect to.
     pub advertised_host: String,
     /// The port that clients are told; 0 for the one that is listened on.
@@ -131,7 +133,7 @@ impl FixedLimits {
 }
 
 impl Broker {
-    /// That of a shard's core.
+    /// That of a core that serves connections.
     pub fn new(core: Core, config: Arc<BrokerConfig>) -> Rc<Broker> {
         let image = core.image();
         let values = image.broker_values(&config.node.settings);
@@ -139,9 +141,9 @@ impl Broker {
         let accounts = config.shared.accounts.clone();
         let quotas = Rc::new(QuotaManager::new(core.clone(), accounts, &values, config.node.memory_bytes));
         let authorizer = Authorizer::new(&values).map(Arc::new);
-        let slots = fixed.fetch_sessions.div_ceil(core.shards());
+        let slots = fixed.fetch_sessions.div_ceil(config.node.serving_cores());
         let accounts = core.accounts().clone();
-        let share_slots = fixed.share_sessions.div_ceil(core.shards());
+        let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         Rc::new(Broker {
             core,
             config,
@@ -178,8 +180,8 @@ impl Broker {
         let most = image.broker_values(self.settings()).listener_bound("max.connections");
         let most = usize::try_from(most).unwrap_or(0);
         let cores = self.core.shards() + 1;
-        let of_core = most_connections(self.config.node.memory_bytes / self.core.shards() as u64);
-        let most = most.min(self.core.shards() * of_core.min(CONNECTIONS_PER_CORE));
+        let of_core = most_connections(self.config.node.core_memory_bytes());
+        let most = most.min(self.config.node.serving_cores() * of_core.min(CONNECTIONS_PER_CORE));
         most.min(self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores)))
     }
 

@@ -102,7 +102,8 @@ impl Call {
         let header = RequestHeader::decode(&mut decoder)?;
         let (api_key, version) = (header.api_key, header.api_version);
         let is_known = header.is_known() || api_key == ApiKey::ApiVersions;
-        let api = Api::of(api_key).filter(|_| is_known).ok_or(HangUp::NotServed { api_key, version })?;
+        let is_served = |api: &Api| is_known && api.is_served_at(client.endpoint_type);
+        let api = Api::of(api_key).filter(is_served).ok_or(HangUp::NotServed { api_key, version })?;
         let client_id = header.client_id.as_deref().map_or(Bytes::new(), |id| frame.slice_ref(id.as_bytes()));
         let body = frame.len() - decoder.remaining().len();
         let correlation_id = header.correlation_id;

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use engine::io::local::Bell;
 use engine::metadata::acls::Subject;
+use engine::metadata::brokers::EndpointType;
+use engine::node::Accepted;
 use futures_lite::future;
 
 /// The name of a user who has not authenticated.
@@ -33,6 +35,8 @@ pub struct Client {
     pub host: String,
     /// The other end of its connection.
     pub peer: SocketAddr,
+    /// What it takes this node for.
+    pub endpoint_type: EndpointType,
     /// The connection's number among those of the core; no two at any time have the same.
     pub number: u64,
     /// A checksum of the partitions and offsets with which it was last sent to followers.
@@ -43,7 +47,7 @@ pub struct Client {
 
 impl Client {
     /// Someone unknown, by a connection.
-    pub fn anonymous(peer: SocketAddr, number: u64) -> Client {
+    pub fn anonymous(Accepted { peer, endpoint_type }: Accepted, number: u64) -> Client {
         let address = peer.ip().to_canonical();
         Client {
             user: ANONYMOUS.to_owned(),
@@ -51,6 +55,7 @@ impl Client {
             address,
             host: address.to_string(),
             peer,
+            endpoint_type,
             number,
             sent_away: Cell::new(0),
             presence: Cell::new(Presence::Here),

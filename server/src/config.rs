@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Parser, Subcommand};
 
 use engine::limits::{LEAST_MEMORY_PER_CORE, OWN_DESCRIPTORS};
-use engine::metadata::brokers::{self, CLUSTER_LISTENER, Endpoint};
+use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint};
 use engine::node::{ClusterConfig, MaxDisk};
 use engine::replication::Patience;
 
@@ -92,6 +92,10 @@ pub struct Serve {
     /// Address that other nodes are told to connect to [default: this node's in --controllers, or that of --cluster-listen]
     #[arg(long, value_name = "HOST:PORT")]
     cluster_advertise: Option<String>,
+    /// Address to listen on for admin clients with bootstrap.controllers. They are told its host, or that of --cluster-advertise if it
+    /// stands for all [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    controller_listen: Option<String>,
     /// What this node is: broker, controller, or broker,controller [default: a broker, and a controller if it is in --controllers]
     #[arg(long, value_name = "LIST")]
     roles: Option<String>,
@@ -153,7 +157,9 @@ pub struct Settings {
     pub node_id: i32,
     /// `None` for a broker that is alone.
     pub cluster: Option<ClusterConfig>,
-    /// Whether it serves clients; if not, it is a controller only.
+    /// Where to listen for clients of the controllers, if anywhere.
+    pub controller_listen: Option<SocketAddr>,
+    /// Whether it holds partitions; if not, it is a controller only.
     pub is_broker: bool,
     /// Processors for the shards, if named.
     pub cores: Option<Vec<usize>>,
@@ -270,7 +276,8 @@ impl Serve {
             broker_configs.insert("broker.rack".to_owned(), rack);
         }
         let advertise = advertised("--advertise", self.advertise.as_deref(), listen)?;
-        let (cluster, is_broker) = self.cluster(listen, &advertise)?;
+        let controller_listen = self.controller_listen.as_deref().map(resolve).transpose()?;
+        let (cluster, is_broker) = self.cluster(listen, &advertise, controller_listen)?;
         let metrics = match self.metrics.as_deref() {
             Some("off") => None,
             given => Some(MetricsAddress {
@@ -287,6 +294,7 @@ impl Serve {
         Ok(Settings {
             advertise,
             cluster,
+            controller_listen,
             is_broker,
             listen,
             node_id: self.node_id.unwrap_or(1),
@@ -323,11 +331,16 @@ impl Serve {
         &self,
         for_clients: SocketAddr,
         advertise: &(String, u16),
+        as_controller: Option<SocketAddr>,
     ) -> Result<(Option<ClusterConfig>, bool), String> {
         let (node_id, roles) = (self.node_id.unwrap_or(1), self.roles.as_deref().map(parse_roles).transpose()?);
         let is_broker = roles.is_none_or(|(is_broker, _)| is_broker);
         let Some(list) = &self.controllers else {
-            if self.cluster_listen.is_some() || self.cluster_advertise.is_some() || !is_broker {
+            if self.cluster_listen.is_some()
+                || self.cluster_advertise.is_some()
+                || as_controller.is_some()
+                || !is_broker
+            {
                 return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
             }
             return Ok((None, true));
@@ -343,7 +356,8 @@ impl Serve {
             format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
         })?)?;
         self.check_exposure(listen)?;
-        if listen.port() == 0 || advertise.1 == 0 {
+        as_controller.map_or(Ok(()), |address| self.check_exposure(address))?;
+        if listen.port() == 0 || advertise.1 == 0 || as_controller.is_some_and(|address| address.port() == 0) {
             return Err(
                 "A node of a cluster tells its ports before it listens on them; name them, and not 0.".to_owned()
             );
@@ -353,8 +367,13 @@ impl Serve {
         }
         let for_nodes = advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?;
         let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
+        let controller_endpoint = as_controller.map(|address| {
+            let named =
+                self.controller_listen.as_deref().and_then(host_and_port).filter(|_| !address.ip().is_unspecified());
+            endpoint(CONTROLLER_LISTENER, named.unwrap_or_else(|| (for_nodes.0.clone(), address.port())))
+        });
         let endpoints = vec![endpoint(LISTENER, advertise.clone()), endpoint(CLUSTER_LISTENER, for_nodes)];
-        Ok((Some(ClusterConfig { controllers, listen, endpoints }), is_broker))
+        Ok((Some(ClusterConfig { controllers, listen, endpoints, controller_endpoint }), is_broker))
     }
 
     /// Takes the flags that stand in the file, where the command line has none.
@@ -374,6 +393,7 @@ impl Serve {
         fill(&mut self.controllers, take("controllers"));
         fill(&mut self.cluster_listen, take("cluster-listen"));
         fill(&mut self.cluster_advertise, take("cluster-advertise"));
+        fill(&mut self.controller_listen, take("controller-listen"));
         fill(&mut self.roles, take("roles"));
         fill(&mut self.rack, take("rack"));
         fill(&mut self.cores, take("cores"));

@@ -9,7 +9,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
@@ -20,6 +19,7 @@ use engine::accounts::{self, Reservation};
 use engine::io::local::Bell;
 use engine::io::{BYTES_COPIED_PER_COST, Class, Instant, Pace, Stream};
 use engine::limits::CONNECTION_BYTES;
+use engine::node::Accepted;
 use engine::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
 use futures_lite::future;
 
@@ -131,8 +131,8 @@ pub(crate) enum End {
 }
 
 /// Serves a connection until its end.
-pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, peer: SocketAddr) {
-    let connection = Rc::new(Connection::new(broker.clone(), all.clone(), stream, peer));
+pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) {
+    let connection = Rc::new(Connection::new(broker.clone(), all.clone(), stream, accepted));
     all.add(&connection);
     if !broker.is_stopping() {
         broker.io().spawn(Class::Foreground, write_answers(connection.clone()));
@@ -150,7 +150,7 @@ pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, pee
 }
 
 impl Connection {
-    fn new(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, peer: SocketAddr) -> Connection {
+    fn new(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) -> Connection {
         let window = Window {
             queue: VecDeque::new(),
             unanswered: 0,
@@ -163,7 +163,7 @@ impl Connection {
         let (window, changed) = (RefCell::new(window), Bell::default());
         let mut held = broker.core.accounts().nothing(accounts::Class::Connections);
         held.hold(CONNECTION_BYTES);
-        let client = Rc::new(Client::anonymous(peer, all.next_number()));
+        let client = Rc::new(Client::anonymous(accepted, all.next_number()));
         Connection {
             broker,
             all,

@@ -65,6 +65,7 @@ impl fmt::Display for CorePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shards = CoreList(&self.shards);
         match self.metadata_shares() {
+            _ if self.shards.is_empty() => write!(f, "no shards, metadata on core {}", self.metadata),
             true => write!(f, "shards on cores {shards}, metadata on core {} with a shard", self.metadata),
             false => write!(f, "shards on cores {shards}, metadata on core {}", self.metadata),
         }

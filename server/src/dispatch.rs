@@ -178,7 +178,7 @@ fn serve<'c>(broker: &'c Rc<Broker>, call: &'c Call) -> Pin<Box<dyn Future<Outpu
         Api::ListOffsets => Box::pin(handlers::offsets::list(broker, call)),
         Api::OffsetForLeaderEpoch => Box::pin(handlers::offsets::for_leader_epoch(broker, call)),
         Api::Metadata => Box::pin(handlers::metadata::metadata(broker, call)),
-        Api::DescribeCluster => Box::pin(async { handlers::metadata::describe_cluster(broker, call) }),
+        Api::DescribeCluster => Box::pin(handlers::metadata::describe_cluster(broker, call)),
         Api::DescribeTopicPartitions => Box::pin(handlers::metadata::describe_topic_partitions(broker, call)),
         Api::SaslHandshake => Box::pin(async { handlers::api_versions::sasl_handshake(call) }),
         Api::SaslAuthenticate => Box::pin(async { handlers::api_versions::sasl_authenticate(call) }),

@@ -1,7 +1,7 @@
 //! Accepts connections on core 0 and deals them out to the shards' cores in turn.
 //!
 //! The invariant: a connection is counted from its acceptance until its end, and no more than
-//! `max.connections` are; further ones wait in the kernel's queue. It reads nothing from them.
+//! `max.connections` are, but for one at a controller's listener; further ones wait in the kernel's queue. It reads nothing from them.
 
 use std::cell::Cell;
 use std::io;
@@ -11,7 +11,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{Class, Instant, Listener, Stream};
+use engine::metadata::brokers::EndpointType;
 use engine::metadata::quotas;
+use engine::node::Accepted;
 
 use crate::broker::Broker;
 use crate::limits;
@@ -21,30 +23,30 @@ use crate::quota::{ConnectionRates, Windows};
 ///
 /// # Errors
 /// The sentence that says why it cannot listen there.
-pub async fn listen(broker: &Broker) -> Result<Listener, String> {
-    let address = broker.config.listen;
-    broker.io().listen(address).await.map_err(|error| cannot_listen(address, &error))
+pub async fn listen(broker: &Broker, address: SocketAddr, endpoint_type: EndpointType) -> Result<Listener, String> {
+    let flag = if endpoint_type == EndpointType::Broker { "--listen" } else { "--controller-listen" };
+    broker.io().listen(address).await.map_err(|error| cannot_listen(address, flag, &error))
 }
 
-fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
+fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => format!(
-            "Port {} of {} is in use by another process; stop that one, or choose another with --listen.",
+            "Port {} of {} is in use by another process; stop that one, or choose another with {flag}.",
             address.port(),
             address.ip()
         ),
         io::ErrorKind::AddrNotAvailable => {
-            format!("{} is not an address of this machine; choose another with --listen.", address.ip())
+            format!("{} is not an address of this machine; choose another with {flag}.", address.ip())
         }
         io::ErrorKind::PermissionDenied => {
-            format!("This process may not listen on port {}; choose one from 1024 on with --listen.", address.port())
+            format!("This process may not listen on port {}; choose one from 1024 on with {flag}.", address.port())
         }
         _ => format!("Cannot listen on {address}: {error}."),
     }
 }
 
 /// Accepts connections until the node stops.
-pub async fn accept(broker: Rc<Broker>, listener: Listener) {
+pub async fn accept(broker: Rc<Broker>, listener: Listener, endpoint_type: EndpointType) {
     let mut next = 0;
     let mut gate = Gate::new(&broker);
     let mut complaints = Complaints::default();
@@ -58,8 +60,8 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener) {
             None => return,
             Some(Ok((stream, peer))) => {
                 if let Some(stream) = gate.admit(&broker, stream, peer) {
-                    deal(&broker, next, stream, peer);
-                    next = (next + 1) % broker.core.shards();
+                    deal(&broker, next, stream, Accepted { peer, endpoint_type });
+                    next = (next + 1) % broker.config.node.serving_cores();
                 }
                 let pause = gate.pause(&broker);
                 if !pause.is_zero() {
@@ -156,11 +158,11 @@ async fn wait_for_room(broker: &Broker, complaints: &mut Complaints) {
     }
 }
 
-fn deal(broker: &Broker, core: usize, stream: Stream, peer: SocketAddr) {
+fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
     let stream = stream.detach().expect("nobody else has the stream yet");
     broker.config.shared.connections.fetch_add(1, Ordering::Relaxed);
     broker.io().stats().connections.accepted.add(1);
-    broker.core.hand_over(core, stream, peer);
+    broker.core.hand_over(core, stream, accepted);
 }
 
 #[cfg(test)]

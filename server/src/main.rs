@@ -2,6 +2,7 @@
 //!
 //! The only place that chooses the production backend. Everything after the start is in the library.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
@@ -55,17 +56,10 @@ fn status(of_command: Result<ExitCode, String>) -> ExitCode {
 
 fn run(settings: &Settings) -> Result<(), String> {
     let available: Vec<usize> = core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
-    let plan = CorePlan::new(&available, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
+    let mut plan = CorePlan::new(&available, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
+    plan.shards.retain(|_| settings.is_broker);
     let config = broker_config(settings, &plan)?;
     allocator::bound(config.node.memory_bytes);
-    if !settings.is_broker {
-        let specs = vec![CoreSpec::new("metadata", Some(plan.metadata), settings.spin)];
-        let run = move |io| {
-            let config = config.clone();
-            async move { end(run::run_controller(io, &config.node).await) }
-        };
-        return uring::run(specs, run).map_err(|error| sentence(&error.to_string()));
-    }
     if let Some(listener) = metrics::listen(settings.metrics)? {
         metrics::serve(listener, config.clone(), &plan)
             .map_err(|error| format!("There is no thread for metrics: {error}."))?;
@@ -77,7 +71,8 @@ fn run(settings: &Settings) -> Result<(), String> {
 }
 
 fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
-    let shards = plan.shards.len() as u64;
+    // A node that is no broker has the memory of one shard.
+    let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
         Some(bytes) => bearable_memory(bytes, shards, memory().unwrap_or(u64::MAX))?,
         None => {
@@ -106,6 +101,7 @@ fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfi
     Ok(Arc::new(BrokerConfig {
         node: Arc::new(node),
         listen: settings.listen,
+        controller_listen: settings.controller_listen,
         advertised_host,
         advertised_port,
         shared: Shared::default(),
@@ -132,12 +128,10 @@ impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
         let mailbox = self.mailboxes.lock().expect("no holder of the lock panics")[io.core()].take();
         let mailbox = mailbox.expect("a core runs once");
-        let ready = |cluster_id: &str, address| {
-            tracing::info!(
-                "listening on {address}, data in {}, {}, cluster {cluster_id}",
-                look::shown(&self.config.node.data_dirs),
-                self.plan
-            );
+        let ready = |cluster_id: &str, address: Option<SocketAddr>| {
+            let state = address.map_or("ready".to_owned(), |address| format!("listening on {address}"));
+            let data_dirs = look::shown(&self.config.node.data_dirs);
+            tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
         };
         end(run::run_core(io, mailbox, self.config.clone(), ready).await);
     }

@@ -125,7 +125,9 @@ impl Watch {
         };
         match path {
             "/metrics" => ("200 OK", exposition::CONTENT_TYPE, self.metrics()),
-            "/ready" => says(is_ready(&self.config.shared), "not taking produce"),
+            "/ready" => {
+                says(is_ready(&self.config.shared), if self.shards > 0 { "not taking produce" } else { "no quorum" })
+            }
             "/live" => says(is_live(&self.config.shared, self.shards, uring::now()), "a core makes no progress"),
             _ => ("404 Not Found", PLAIN, "there are /metrics, /ready and /live\n".to_owned()),
         }
@@ -149,7 +151,7 @@ fn cores(shared: &Shared) -> Vec<Arc<CoreStats>> {
 /// Whether clients can connect and produce.
 fn is_ready(shared: &Shared) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
-    listens && cores(shared).iter().all(|core| core.refuses_produce.get() == 0)
+    listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
 }
 
 /// Whether every core, the metadata's included, has run its tasks of late.
@@ -216,9 +218,9 @@ mod tests {
         assert!(!is_ready(&shared), "before it listens");
         shared.listening.store(true, Ordering::Relaxed);
         assert!(is_ready(&shared));
-        core.refuses_produce.set(1);
+        core.is_unready.set(1);
         assert!(!is_ready(&shared), "with a full disk");
-        core.refuses_produce.set(0);
+        core.is_unready.set(0);
         shared.stopping.store(true, Ordering::Relaxed);
         assert!(!is_ready(&shared), "while it stops");
     }

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use engine::io::mailbox::Mailbox;
 use engine::io::{Class, Io};
-use engine::metadata::brokers::Endpoint;
-use engine::node::{Core, Message, NodeConfig};
+use engine::metadata::brokers::{Endpoint, EndpointType};
+use engine::node::{Core, Message};
 use futures_lite::future;
 
 use crate::broker::{Broker, BrokerConfig, LISTENER, Shared};
@@ -43,7 +43,7 @@ pub enum Failure {
 
 /// Runs the node's part on the core of `io`; returns when the node has stopped cleanly after SIGTERM or SIGINT,
 /// on core 0 first and on the others soon after. `ready` is called on core 0 with the cluster's id and the
-/// address listened on, once clients can connect.
+/// address listened on, if any, once clients can connect.
 ///
 /// # Errors
 /// The sentence that says why the node cannot start or go on. The process must then leave.
@@ -51,7 +51,7 @@ pub async fn run_core(
     io: Io,
     mailbox: Mailbox<Message>,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, SocketAddr),
+    ready: impl FnOnce(&str, Option<SocketAddr>),
 ) -> Result<(), Failure> {
     // A node of a cluster may wait for the others for ever. A start can be cut off at any point.
     let called_off = async {
@@ -66,19 +66,6 @@ pub async fn run_core(
         Some(core) => run_started(core, config, ready).await,
         None => Ok(()),
     }
-}
-
-/// Runs a node that is a controller and no broker, on its one core, until SIGTERM or SIGINT.
-///
-/// # Errors
-/// The sentence that says why it cannot start or go on.
-pub async fn run_controller(io: Io, config: &NodeConfig) -> Result<(), Failure> {
-    let stopped = async {
-        io.terminated().await;
-        tracing::info!("stopped");
-        Ok(())
-    };
-    future::or(stopped, async { Err(engine::node::run_controller(io.clone(), config).await.into()) }).await
 }
 
 /// The first half of [`run_core`]: until the engine has started on all cores.
@@ -97,12 +84,12 @@ pub async fn start_core(io: Io, mailbox: Mailbox<Message>, config: &BrokerConfig
 pub async fn run_started(
     core: Core,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, SocketAddr),
+    ready: impl FnOnce(&str, Option<SocketAddr>),
 ) -> Result<(), Failure> {
     let work = async {
         match core.io().core() {
-            // The metadata core has no connections.
-            metadata if metadata >= core.shards() => wait_for(&core, &config.shared.stopped).await,
+            // A broker's metadata core has no connections.
+            metadata if metadata >= config.node.serving_cores() => wait_for(&core, &config.shared.stopped).await,
             first_or_other => serve(first_or_other == 0, core.clone(), config.clone(), ready).await?,
         }
         Ok(())
@@ -111,12 +98,12 @@ pub async fn run_started(
     future::or(work, future::or(async { Err(Failure::Disk(core.failed().await)) }, expelled)).await
 }
 
-/// Serves connections on a shard's core until the node has stopped.
+/// Serves connections on this core until the node has stopped.
 async fn serve(
     first: bool,
     core: Core,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, SocketAddr),
+    ready: impl FnOnce(&str, Option<SocketAddr>),
 ) -> Result<(), Failure> {
     let shared = &config.shared;
     let broker = Broker::new(core, config.clone());
@@ -131,11 +118,27 @@ async fn serve(
         wait_for(&broker.core, &shared.stopped).await;
         return Ok(());
     }
-    let listener = listener::listen(&broker).await.map_err(Failure::Listen)?;
-    let address = listener.local_address();
+    let addresses = [
+        (Some(config.listen).filter(|_| config.node.is_broker()), EndpointType::Broker),
+        (config.controller_listen, EndpointType::Controller),
+    ];
+    let mut listeners = Vec::new();
+    for (address, endpoint_type) in addresses {
+        if let Some(address) = address {
+            listeners.push((
+                listener::listen(&broker, address, endpoint_type).await.map_err(Failure::Listen)?,
+                endpoint_type,
+            ));
+        }
+    }
+    let address = listeners.first().map(|(listener, _)| listener.local_address());
     let serve = async {
-        register(&broker, address.port()).await?;
-        broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), listener));
+        if let Some(address) = address.filter(|_| config.node.is_broker()) {
+            register(&broker, address.port()).await?;
+        }
+        for (listener, endpoint_type) in listeners {
+            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), listener, endpoint_type));
+        }
         shared.listening.store(true, Ordering::Relaxed);
         ready(&broker.image().cluster_id, address);
         future::pending::<Result<(), Failure>>().await
@@ -185,8 +188,8 @@ async fn wait_for(core: &Core, flag: &AtomicBool) {
 /// Takes the connections that are handed to this core.
 async fn take_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     while !broker.is_stopping() {
-        let (stream, peer) = broker.core.next_connection().await;
-        broker.io().spawn(Class::Foreground, connection::serve(broker.clone(), connections.clone(), stream, peer));
+        let (stream, accepted) = broker.core.next_connection().await;
+        broker.io().spawn(Class::Foreground, connection::serve(broker.clone(), connections.clone(), stream, accepted));
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) async fn update(
         context.pace.spend(1).await;
         let current = level(context.image, &update.name);
         check(update, current, context.settings.node_id)?;
+        check_nodes(update, context.image)?;
         if !named.insert(&update.name) {
             return Err(Refusal::new(ErrorCode::InvalidRequest, "Each feature must appear at most once."));
         }
@@ -111,6 +112,20 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), Refus
         return invalid("Can't downgrade to a newer version.");
     }
     Ok(())
+}
+
+/// A node that is down counts too: it could not come back.
+fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &MetadataImage) -> Result<(), Refusal> {
+    let Some((id, profile)) = image.profiles.iter().find(|(_, profile)| !profile.supports(name, *level)) else {
+        return Ok(());
+    };
+    let role = if image.brokers.contains_key(id) { "Broker" } else { "Controller" };
+    let supports = match profile.features.get(name) {
+        Some(levels) => format!("only supports versions {}-{}", levels.start(), levels.end()),
+        None => "does not support this feature.".to_owned(),
+    };
+    let why = format!("Invalid update version {level} for feature {name}. {role} {id} {supports}");
+    Err(Refusal::new(ErrorCode::InvalidUpdateVersion, why))
 }
 
 /// The levels of the metadata's format that brought something new with them (`MetadataVersion.didMetadataChange`).

@@ -14,6 +14,7 @@ pub mod features;
 mod isr;
 pub(crate) mod placement;
 pub(crate) mod producer_ids;
+pub mod profiles;
 pub mod quotas;
 pub mod request;
 pub mod scram;
@@ -163,6 +164,10 @@ impl Controller {
             ControllerRequest::AddVoter(id, voter) => ControllerReply::Done(voters::add(&mut context, *id, voter)),
             ControllerRequest::RemoveVoter(id, directory_id) => {
                 ControllerReply::Done(voters::remove(&mut context, *id, *directory_id))
+            }
+            ControllerRequest::Introduce(introduction) => {
+                profiles::introduce(&mut context, introduction);
+                ControllerReply::Done(Ok(()))
             }
             // Who drives a quorum knows more.
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Ok(None)),

@@ -9,6 +9,7 @@ use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
 use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
+use super::profiles::Introduction;
 use super::quotas::QuotaAlteration;
 use super::scram::ScramAlteration;
 use super::voters::QuorumState;
@@ -93,6 +94,8 @@ pub enum ControllerRequest {
     AddVoter(i32, Voter),
     /// Take the vote of that node, which has that directory.
     RemoveVoter(i32, Uuid),
+    /// Note what a node says of itself.
+    Introduce(Introduction),
     /// Tell how far the nodes have followed the metadata.
     DescribeQuorum,
     /// Add ACLs.
@@ -360,6 +363,7 @@ impl ControllerRequest {
             ControllerRequest::Rebalance
             | ControllerRequest::Tend
             | ControllerRequest::UnregisterBroker(_)
+            | ControllerRequest::Introduce(_)
             | ControllerRequest::AddVoter(..)
             | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(refuse()),
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(why.clone())),

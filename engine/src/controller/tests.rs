@@ -6,10 +6,10 @@ use futures_lite::future::block_on;
 use super::features::FeatureUpdate;
 use super::*;
 use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::brokers::Broker;
+use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::configs::topic_configs;
-use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION};
+use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, own_profile};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::records;
@@ -480,6 +480,35 @@ fn an_images_records_make_it_again() {
     let mut again = Cluster::new(&[("num.partitions", "3")]);
     again.controller.apply(&image.to_records(), image.offset).expect("an image's own records");
     assert_eq!(again.controller.image(), image);
+}
+
+#[test]
+fn no_level_is_finalised_that_a_node_does_not_support() {
+    let (mut cluster, directory_id) = (Cluster::new(&[]), Uuid([2; 16]));
+    let voters = [1, 2].map(|id| MetadataRecord::Voter {
+        id,
+        voter: Some(Voter { directory_id: Uuid([id as u8; 16]), address: "old:9093".to_owned() }),
+    });
+    cluster.controller.apply(&voters, 1).expect("two voters");
+    let mut profile = own_profile(None);
+    profile.features.remove(SHARE_VERSION);
+    let introduction = profiles::Introduction { id: 2, directory_id, address: "new:9093".to_owned(), profile };
+    let of_stranger = profiles::Introduction { directory_id: Uuid([3; 16]), ..introduction.clone() };
+    assert_eq!(cluster.decide(ControllerRequest::Introduce(of_stranger)).1, []);
+    cluster.handle(ControllerRequest::Introduce(introduction.clone()));
+    let image = cluster.controller.image().clone();
+    assert_eq!((&*image.voters[&2].address, introduction.news_to(&image)), ("new:9093", Vec::new()));
+    let mut again = Cluster::new(&[]);
+    again.controller.apply(&image.to_records(), image.offset).expect("an image's own records");
+    assert_eq!(again.controller.image(), &image);
+
+    let updates = vec![FeatureUpdate { name: SHARE_VERSION.to_owned(), level: 1, upgrade_type: 1 }];
+    let raise = ControllerRequest::UpdateFeatures { updates, validate_only: false };
+    let why = "Invalid update version 1 for feature share.version. Controller 2 does not support this feature.";
+    let refusal = Refusal::new(ErrorCode::InvalidUpdateVersion, why);
+    assert_eq!(cluster.handle(raise.clone()), ControllerReply::UpdateFeatures(Err(refusal)));
+    cluster.handle(ControllerRequest::RemoveVoter(2, directory_id));
+    assert_eq!(cluster.handle(raise), ControllerReply::UpdateFeatures(Ok(())));
 }
 
 /// So many items that comparing each with each would take minutes.

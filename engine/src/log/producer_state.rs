@@ -2,7 +2,8 @@
 //!
 //! Kafka's rules (ProducerAppendInfo, ProducerStateEntry): the same batch again is answered as its original,
 //! a gap or an older duplicate is out of order, an older epoch is fenced, an unknown producer is accepted. A
-//! transaction opens with its first batch and ends with a marker. Unlike Kafka's snapshot, which keeps the
+//! transaction opens with its first batch and ends with a marker. Unlike with Kafka, no batch repeats one of a transaction that has
+//! ended. Unlike Kafka's snapshot, which keeps the
 //! last batch alone, all five survive a restart. What is known follows from the batches in the log alone, and what is
 //! forgotten is for [`super::producer_memory`] to say. Each producer is known as of the log end, and, as long as that
 //! differs, as of the drained end, which is what a checkpoint needs. Invariant: a producer is not forgotten as long as a
@@ -267,7 +268,12 @@ impl ProducerStates {
         if let Some(original) =
             producer.batches().iter().find(same).filter(|_| numbered && batch.epoch == producer.epoch)
         {
-            return SequenceCheck::Duplicate(*original);
+            // librdkafka numbers anew what it has given up at an abort, also if that was stored: these are other records.
+            let has_ended = batch.transactional && producer.open_since.is_none_or(|open| original.base_offset < open);
+            return match has_ended && !planted!(RepeatsEndedTransaction) {
+                true => SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber),
+                false => SequenceCheck::Duplicate(*original),
+            };
         }
         let last = producer.batches().last().filter(|_| batch.epoch == producer.epoch);
         // A producer that is known, but not in this epoch, begins at 0.

@@ -1,9 +1,40 @@
 //! The brokers of the cluster: each as it registered at its last start, and whether it counts as alive.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
 use crate::protocol::Uuid;
 
 /// The name of the listener by which nodes reach each other.
 pub const CLUSTER_LISTENER: &str = "CLUSTER";
+
+/// The name of the listener for `bootstrap.controllers`.
+pub const CONTROLLER_LISTENER: &str = "CONTROLLER";
+
+/// As what clients reach a node; the numbers are those of DescribeCluster (KIP-919).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndpointType {
+    /// It serves all APIs.
+    Broker = 1,
+    /// It serves those that the controller answers, and names no topics.
+    Controller = 2,
+}
+
+/// What a voter or a broker has said of itself at its last start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Profile {
+    /// The levels of each feature that its build supports.
+    pub features: BTreeMap<String, RangeInclusive<i16>>,
+    /// Where clients reach it as a controller, if anywhere.
+    pub controller_endpoint: Option<Endpoint>,
+}
+
+impl Profile {
+    /// Whether it can run with that level. Level 0 is to be without the feature.
+    pub fn supports(&self, feature: &str, level: i16) -> bool {
+        self.features.get(feature).map_or(level == 0, |levels| levels.contains(&level))
+    }
+}
 
 /// A voter of the metadata quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -62,6 +62,7 @@ impl MetadataDelta {
             // No core derives anything from these that it would have to change: it looks them up in the image when it needs them.
             MetadataRecord::Cluster { .. }
             | MetadataRecord::Voter { .. }
+            | MetadataRecord::Profile { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }

@@ -3,6 +3,7 @@
 //! A feature stands in the table once all its APIs are served, never before: clients choose their protocol by
 //! it. A cluster is founded with the table's levels; UpdateFeatures moves them.
 
+use super::brokers::{Endpoint, Profile};
 use super::image::MetadataImage;
 
 /// Whether replicas that have all that was acknowledged are known when they are not in sync (KIP-966), from level 1
@@ -55,6 +56,18 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
     FEATURES.iter().find(|feature| feature.name == name)
 }
 
+/// That of a node of this build.
+pub(crate) fn own_profile(controller_endpoint: Option<Endpoint>) -> Profile {
+    let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max)).collect();
+    Profile { features, controller_endpoint }
+}
+
+/// A finalised level that this build cannot run with, and its feature.
+pub(crate) fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
+    let supports = |name, level| find(name).map_or(level == 0, |feature| (feature.min..=feature.max).contains(&level));
+    image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !supports(name, *level))
+}
+
 /// The level of a feature that is in force; 0 if there is no such feature.
 pub fn level(image: &MetadataImage, name: &str) -> i16 {
     let finalised = image.features.get(name).copied();
@@ -64,6 +77,17 @@ pub fn level(image: &MetadataImage, name: &str) -> i16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_level_of_a_newer_build_is_told() {
+        for (name, level, is_told) in
+            [(SHARE_VERSION, 1, false), (SHARE_VERSION, 2, true), ("new", 0, false), ("new", 1, true)]
+        {
+            let mut image = MetadataImage::default();
+            image.features.insert(name.to_owned(), level);
+            assert_eq!(unsupported(&image), is_told.then_some((name, level)));
+        }
+    }
 
     #[test]
     fn the_table_is_sorted_and_consistent() {

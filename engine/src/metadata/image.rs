@@ -11,7 +11,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use super::acls::Acls;
-use super::brokers::{Broker, Voter};
+use super::brokers::{Broker, Profile, Voter};
 use super::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
@@ -51,6 +51,8 @@ pub struct MetadataImage {
     pub brokers: BTreeMap<i32, Arc<Broker>>,
     /// The voters of the quorum by their nodes; none of a broker that is alone.
     pub voters: BTreeMap<i32, Voter>,
+    /// What voters and brokers of a cluster have said of themselves.
+    pub profiles: Map<i32, Profile>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
     /// Dynamic configs of single brokers.
@@ -84,6 +86,7 @@ impl Default for MetadataImage {
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
             voters: BTreeMap::new(),
+            profiles: Map::default(),
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
             next_producer_id: 0,
@@ -241,6 +244,7 @@ impl MetadataImage {
             | MetadataRecord::BrokerStanding { .. }
             | MetadataRecord::UnregisterBroker { .. }
             | MetadataRecord::Voter { .. }
+            | MetadataRecord::Profile { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -278,9 +282,16 @@ impl MetadataImage {
             MetadataRecord::BrokerStanding { id, standing } => {
                 Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).standing = *standing;
             }
-            MetadataRecord::UnregisterBroker { id } => drop(self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?),
+            MetadataRecord::UnregisterBroker { id } => {
+                self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
+                self.forget_if_gone(*id);
+            }
             MetadataRecord::Voter { id, voter: Some(voter) } => drop(self.voters.insert(*id, voter.clone())),
-            MetadataRecord::Voter { id, voter: None } => drop(self.voters.remove(id)),
+            MetadataRecord::Voter { id, voter: None } => {
+                self.voters.remove(id);
+                self.forget_if_gone(*id);
+            }
+            MetadataRecord::Profile { id, profile } => self.profiles.insert_mut(*id, profile.clone()),
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),
             MetadataRecord::ClientQuota { entity, key, value } => {
@@ -297,6 +308,13 @@ impl MetadataImage {
             }
         }
         Ok(())
+    }
+
+    /// A node that is neither a voter nor a broker holds no level of a feature back.
+    fn forget_if_gone(&mut self, id: i32) {
+        if !self.voters.contains_key(&id) && !self.brokers.contains_key(&id) {
+            self.profiles.remove_mut(&id);
+        }
     }
 
     /// Whether all topics that were ever deleted are in [`MetadataImage::deleted`], which keeps so many.
@@ -317,6 +335,7 @@ impl MetadataImage {
             metric_names: _,
             brokers,
             voters,
+            profiles,
             cluster_configs,
             broker_configs,
             next_producer_id,
@@ -333,6 +352,8 @@ impl MetadataImage {
         }
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
         records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
+        records
+            .extend(profiles.iter().map(|(id, profile)| MetadataRecord::Profile { id: *id, profile: profile.clone() }));
         for (broker, values) in broker_configs {
             records.extend(broker_records(Some(*broker), values));
         }

@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use super::brokers::{Broker, Endpoint, Fence, Standing, Voter};
+use super::brokers::{Broker, Endpoint, Fence, Profile, Standing, Voter};
 use super::configs::resource_configs::ResourceKind;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
@@ -121,6 +121,13 @@ pub enum MetadataRecord {
         /// What it is.
         voter: Option<Voter>,
     },
+    /// A voter or a broker of a cluster has started, and is not as it was before.
+    Profile {
+        /// The node.
+        id: i32,
+        /// What it is.
+        profile: Profile,
+    },
     /// A config of a group or of a subscription to metrics was set or removed.
     ResourceConfig {
         /// What has it.
@@ -197,6 +204,7 @@ kinds! {
     BrokerStanding = 21,
     UnregisterBroker = 22,
     Voter = 23,
+    Profile = 24,
 }
 
 impl Kind {
@@ -251,6 +259,7 @@ impl MetadataRecord {
             MetadataRecord::BrokerStanding { .. } => Kind::BrokerStanding,
             MetadataRecord::UnregisterBroker { .. } => Kind::UnregisterBroker,
             MetadataRecord::Voter { .. } => Kind::Voter,
+            MetadataRecord::Profile { .. } => Kind::Profile,
             MetadataRecord::Acl { .. } => Kind::Acl,
             MetadataRecord::ClientQuota { .. } => Kind::ClientQuota,
             MetadataRecord::ScramCredential { .. } => Kind::ScramCredential,
@@ -292,12 +301,7 @@ impl MetadataRecord {
                 out.put_slice(&incarnation.0);
                 out.put_u32(*shards);
                 put_value(out, rack.as_deref());
-                out.put_u32(u32::try_from(endpoints.len()).expect("few listeners"));
-                for Endpoint { listener, host, port } in endpoints {
-                    put_text(out, listener);
-                    put_text(out, host);
-                    out.put_u16(*port);
-                }
+                put_endpoints(out, endpoints);
             }
             MetadataRecord::BrokerStanding { id, standing } => {
                 out.put_i32(*id);
@@ -308,6 +312,16 @@ impl MetadataRecord {
                 out.put_i32(*id);
                 put_value(out, voter.as_ref().map(|voter| voter.address.as_str()));
                 voter.iter().for_each(|voter| out.put_slice(&voter.directory_id.0));
+            }
+            MetadataRecord::Profile { id, profile } => {
+                out.put_i32(*id);
+                put_endpoints(out, profile.controller_endpoint.as_slice());
+                out.put_u32(u32::try_from(profile.features.len()).expect("few features"));
+                for (name, levels) in &profile.features {
+                    put_text(out, name);
+                    out.put_i16(*levels.start());
+                    out.put_i16(*levels.end());
+                }
             }
             MetadataRecord::Acl { binding, removed } => {
                 out.put_u8((*removed).into());
@@ -432,6 +446,7 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::BrokerStanding => decode_broker_standing,
         Kind::UnregisterBroker => decode_unregister_broker,
         Kind::Voter => decode_voter,
+        Kind::Profile => decode_profile,
     };
     decode(body)
 }
@@ -527,12 +542,7 @@ fn decode_resource_config(body: &mut Bytes) -> Option<MetadataRecord> {
 
 fn decode_register_broker(body: &mut Bytes) -> Option<MetadataRecord> {
     let (id, incarnation, shards) = (body.try_get_i32().ok()?, get_uuid(body)?, body.try_get_u32().ok()?);
-    let rack = get_value(body)?;
-    let endpoint = |body: &mut Bytes| {
-        Some(Endpoint { listener: get_text(body)?, host: get_text(body)?, port: body.try_get_u16().ok()? })
-    };
-    let count = body.try_get_u32().ok()?;
-    let endpoints = (0..count).map(|_| endpoint(body)).collect::<Option<_>>()?;
+    let (rack, endpoints) = (get_value(body)?, get_endpoints(body)?);
     Some(MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards, ..Broker::default() }))
 }
 
@@ -551,6 +561,29 @@ fn decode_voter(body: &mut Bytes) -> Option<MetadataRecord> {
         None => None,
     };
     Some(MetadataRecord::Voter { id, voter })
+}
+
+fn decode_profile(body: &mut Bytes) -> Option<MetadataRecord> {
+    let (id, controller_endpoint) = (body.try_get_i32().ok()?, get_endpoints(body)?.pop());
+    let feature = |body: &mut Bytes| Some((get_text(body)?, body.try_get_i16().ok()?..=body.try_get_i16().ok()?));
+    let features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<_>>()?;
+    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint } })
+}
+
+fn put_endpoints(out: &mut BytesMut, endpoints: &[Endpoint]) {
+    out.put_u32(u32::try_from(endpoints.len()).expect("few listeners"));
+    for Endpoint { listener, host, port } in endpoints {
+        put_text(out, listener);
+        put_text(out, host);
+        out.put_u16(*port);
+    }
+}
+
+fn get_endpoints(body: &mut Bytes) -> Option<Vec<Endpoint>> {
+    let endpoint = |body: &mut Bytes| {
+        Some(Endpoint { listener: get_text(body)?, host: get_text(body)?, port: body.try_get_u16().ok()? })
+    };
+    (0..body.try_get_u32().ok()?).map(|_| endpoint(body)).collect()
 }
 
 fn put_standing(out: &mut BytesMut, standing: Standing) {
@@ -701,6 +734,14 @@ mod tests {
             MetadataRecord::UnregisterBroker { id: 3 },
             MetadataRecord::Voter { id: 3, voter: Some(Voter { directory_id: id, address: "[::1]:9093".to_owned() }) },
             MetadataRecord::Voter { id: 3, voter: None },
+            MetadataRecord::Profile {
+                id: 3,
+                profile: crate::metadata::features::own_profile(Some(Endpoint {
+                    listener: "CONTROLLER".to_owned(),
+                    host: "c".to_owned(),
+                    port: 9094,
+                })),
+            },
             MetadataRecord::RemoveTopic { id },
             MetadataRecord::Acl { binding: acl(), removed: true },
             quota(Some(12.5)),

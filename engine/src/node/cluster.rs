@@ -12,8 +12,9 @@ use futures_lite::future::or;
 
 use super::core::{Core, Message, Presence};
 use super::data_dir::{claim, find_metadata};
-use super::{NodeConfig, StartError, identity};
+use super::{NodeConfig, StartError};
 use crate::controller::brokers::Doubts;
+use crate::controller::profiles::Introduction;
 use crate::controller::sessions::Timing;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, Pace};
@@ -23,7 +24,8 @@ use crate::log::log_record::LogRecord;
 use crate::log::metadata_log::MetadataLog;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
-use crate::metadata::brokers::{Broker, Endpoint};
+use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint};
+use crate::metadata::features::own_profile;
 use crate::metadata::partitions::NO_LEADER;
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{Member, MemberConfig, News};
@@ -31,6 +33,9 @@ use crate::shard::Shard;
 
 /// A broker that is to stop waits so long for others to take its partitions.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Between two looks at what the metadata say of this node.
+const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Between two counts of the partitions, of which so many cost one (see [`Pace`]).
 const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,8 +48,10 @@ pub struct ClusterConfig {
     pub controllers: BTreeMap<i32, String>,
     /// Where it listens for other nodes.
     pub listen: SocketAddr,
-    /// Where clients reach it, and other nodes.
+    /// Where clients reach it as a broker, and other nodes.
     pub endpoints: Vec<Endpoint>,
+    /// Where clients reach it as a controller, if anywhere.
+    pub controller_endpoint: Option<Endpoint>,
 }
 
 impl NodeConfig {
@@ -59,21 +66,6 @@ impl NodeConfig {
             snapshot_after_bytes: self.snapshot_after_bytes,
         }
     }
-}
-
-/// Runs a node that is a controller and no broker, on one core, until it cannot go on; gives why.
-///
-/// # Panics
-/// If the config names no cluster.
-pub async fn run_controller(io: Io, config: &NodeConfig) -> StartError {
-    let run = async {
-        let data_dir = &config.data_dirs[0];
-        let lock_file = claim(&io, data_dir).await?;
-        identity::claim_for(&io, &lock_file, data_dir, config.node_id).await?;
-        let config = config.of_member(config.cluster.as_ref().expect("a controller has a cluster"), data_dir);
-        Rc::<Member>::default().run(io.clone(), config).await.map_err(|error| StartError(error.to_string()))
-    };
-    run.await.expect_err("it goes on until it cannot")
 }
 
 /// The locks of a stopped node's data directories, and where its metadata log is.
@@ -182,14 +174,37 @@ impl Core {
                 });
             }
         };
-        or(publish, or(ask, self.publish_cluster_figures(&member))).await
+        or(or(publish, ask), or(self.introduce(&member), self.publish_cluster_figures(&member))).await
+    }
+
+    /// Has the metadata say what this node is, whenever they name it and say something else.
+    async fn introduce(&self, member: &Member) {
+        let cluster = self.config().cluster.as_ref().expect("it has a member");
+        let for_nodes = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
+        let introduction = Introduction {
+            id: self.config().node_id,
+            directory_id: member.joined().await.directory_id,
+            address: for_nodes.expect("other nodes reach it").address(),
+            profile: own_profile(cluster.controller_endpoint.clone()),
+        };
+        loop {
+            if !introduction.news_to(&member.image()).is_empty() {
+                member.ask(self.io(), ControllerRequest::Introduce(introduction.clone())).await;
+            }
+            self.io().sleep(INTRODUCTION_INTERVAL).await;
+        }
     }
 
     async fn publish_cluster_figures(&self, member: &Member) {
         let (stats, own, pace) = (&self.io().stats().replication, self.config().node_id, Pace::new(self.io()));
+        let lease = Timing::of(&self.config().settings).lease;
         loop {
-            let image = self.image();
+            let (image, hears_controller) =
+                (self.image(), member.controller_heard().is_some_and(|at| self.io().now().since(at) < lease));
+            // A broker goes on without one.
+            self.io().stats().is_unready.set((!hears_controller && !self.config().is_broker()).into());
             stats.is_controller.set(member.is_active().into());
+            stats.metadata_lag.set(member.lag());
             if stats.metadata_offset.get() != image.offset {
                 let (mut under_replicated, mut under_min_isr, mut offline) = (0, 0, 0);
                 for topic in image.topics.values() {

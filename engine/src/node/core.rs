@@ -30,7 +30,7 @@ use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::recovery::{Reading, RecoveredJournal, RecoveredLog};
 use crate::metadata::MetadataImage;
-use crate::metadata::brokers::{Broker, Endpoint};
+use crate::metadata::brokers::{Broker, Endpoint, EndpointType};
 use crate::protocol::{Refusal, Uuid};
 use crate::quorum::member::{Lease, Member};
 
@@ -64,13 +64,22 @@ pub enum Message {
     /// Its answer.
     ControlReply(u64, ControllerReply),
     /// A connection that the receiver serves from now on.
-    Connection(DetachedStream, SocketAddr),
+    Connection(DetachedStream, Accepted),
     /// To the metadata core of a cluster's node; answered as a request to the controller.
     Presence(usize, u64, Presence),
     /// The controller has answered a heartbeat.
     Lease(Lease),
     /// A connection that a shard of another broker has opened to the receiver.
     Stream(Sender, Route, DetachedStream),
+}
+
+/// Whose connection it is, and to which listener.
+#[derive(Debug, Clone, Copy)]
+pub struct Accepted {
+    /// The client.
+    pub peer: SocketAddr,
+    /// What it takes this node for.
+    pub endpoint_type: EndpointType,
 }
 
 /// What a broker tells its cluster of itself.
@@ -137,7 +146,7 @@ pub(crate) struct CoreState {
     /// Requests to the controller, on the metadata core.
     pub(super) controls: RefCell<VecDeque<(usize, u64, ControllerRequest)>>,
     pub(super) control_bell: Bell,
-    pub(super) connections: RefCell<VecDeque<(DetachedStream, SocketAddr)>>,
+    pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
     pub(super) connection_bell: Bell,
     pub(super) accounts: Accounts,
     pub(super) failure: DiskFailure,
@@ -341,21 +350,21 @@ impl Core {
 
     /// Has other brokers take what this one leads, as far as that can be within some seconds.
     pub async fn give_up_leadership(&self) {
-        if self.config().cluster.is_some() {
+        if self.config().cluster.is_some() && self.config().is_broker() {
             self.ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Stopping)).await;
         }
     }
 
     /// Gives a connection to another core, which gets it from [`Core::next_connection`].
-    pub fn hand_over(&self, core: usize, stream: DetachedStream, peer: SocketAddr) {
-        assert!(core < self.shards(), "the metadata core has no connections");
-        self.send(core, Message::Connection(stream, peer));
+    pub fn hand_over(&self, core: usize, stream: DetachedStream, accepted: Accepted) {
+        assert!(core < self.config().serving_cores(), "a broker's metadata core has no connections");
+        self.send(core, Message::Connection(stream, accepted));
     }
 
     /// The next connection that was given to this core.
-    pub async fn next_connection(&self) -> (Stream, SocketAddr) {
-        let (stream, peer) = self.0.connection_bell.until(|| self.0.connections.borrow_mut().pop_front()).await;
-        (self.0.io.adopt(stream), peer)
+    pub async fn next_connection(&self) -> (Stream, Accepted) {
+        let (stream, accepted) = self.0.connection_bell.until(|| self.0.connections.borrow_mut().pop_front()).await;
+        (self.0.io.adopt(stream), accepted)
     }
 
     /// Stops every shard cleanly, so that the next start has nothing to replay; whether all could.
@@ -422,8 +431,8 @@ impl Core {
                 let sender = self.0.control_replies.borrow_mut().remove(&token);
                 sender.expect("each answer has its question").send(reply);
             }
-            Message::Connection(stream, peer) => {
-                self.0.connections.borrow_mut().push_back((stream, peer));
+            Message::Connection(stream, accepted) => {
+                self.0.connections.borrow_mut().push_back((stream, accepted));
                 self.0.connection_bell.ring();
             }
             Message::Presence(from, token, presence) => {

@@ -19,8 +19,8 @@ mod start;
 mod strays;
 mod takeover;
 
-pub use self::cluster::{ClusterConfig, claim_metadata, run_controller};
-pub use self::core::{Core, Message, Waiting, WeakCore};
+pub use self::cluster::{ClusterConfig, claim_metadata};
+pub use self::core::{Accepted, Core, Message, Waiting, WeakCore};
 pub use crate::shard::disk_bound::MaxDisk;
 
 use std::cell::{Cell, RefCell};
@@ -49,7 +49,7 @@ pub struct NodeConfig {
     pub retired_dirs: usize,
     /// The broker's id.
     pub node_id: i32,
-    /// Cores that own partitions; one more keeps the metadata.
+    /// Cores that own partitions; one more keeps the metadata. A node without any is a controller and no broker.
     pub shards: usize,
     /// The bound of all journals together, in bytes, but for files made for single large batches.
     pub journal_bytes: u64,
@@ -74,13 +74,25 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Whether it holds partitions.
+    pub fn is_broker(&self) -> bool {
+        self.shards > 0
+    }
+
+    /// So many cores, the first ones, serve connections: the shards, or without any the metadata core.
+    pub fn serving_cores(&self) -> usize {
+        self.shards.max(1)
+    }
+
+    /// The memory of each of these, in bytes.
+    pub fn core_memory_bytes(&self) -> u64 {
+        self.memory_bytes / self.serving_cores() as u64
+    }
+
     /// How much of the cluster it has memory for.
     pub(super) fn bounds(&self) -> Bounds {
-        let of_shard = self.memory_bytes / self.shards as u64;
-        Bounds {
-            partitions: most_partitions(of_shard, self.shards),
-            setting_bytes: most_setting_bytes(of_shard, self.shards),
-        }
+        let (of_core, cores) = (self.core_memory_bytes(), self.serving_cores());
+        Bounds { partitions: most_partitions(of_core, cores), setting_bytes: most_setting_bytes(of_core, cores) }
     }
 
     /// What the files of all journals take.
@@ -90,7 +102,7 @@ impl NodeConfig {
 
     /// What the next start takes of the disk for each core, in bytes.
     pub(super) fn bytes_of_start(&self) -> u64 {
-        let most_undrained = self.memory_bytes / self.shards as u64 / 4;
+        let most_undrained = self.core_memory_bytes() / 4;
         bytes_of_start(most_undrained, self.journal_file_bytes())
     }
 
@@ -150,7 +162,7 @@ pub async fn start(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) -
         control_bell: Bell::default(),
         connections: RefCell::default(),
         connection_bell: Bell::default(),
-        accounts: Accounts::new(config.memory_bytes / config.shards as u64),
+        accounts: Accounts::new(config.core_memory_bytes()),
         failure: DiskFailure::default(),
         member: RefCell::default(),
         expelled: DiskFailure::default(),

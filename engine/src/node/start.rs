@@ -24,7 +24,7 @@ use super::losses::Losses;
 use super::meta_properties::Directories;
 use super::strays::{LostJournals, Places, Survey};
 use super::{StartError, identity};
-use crate::io::Class;
+use crate::io::{Class, File};
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::reserve::Reserve;
 use crate::metadata::MetadataImage;
@@ -38,7 +38,7 @@ enum Source {
 /// The metadata core's side of the start.
 impl Core {
     pub(super) async fn start_metadata(&self) -> Result<(), StartError> {
-        let result = self.start_all().await;
+        let result = if self.config().is_broker() { self.start_all().await } else { self.start_controller().await };
         let ready = result.as_ref().map(drop).map_err(StartError::clone);
         for shard in 0..self.shards() {
             self.send(shard, Message::Ready(ready.clone()));
@@ -55,16 +55,41 @@ impl Core {
         Ok(())
     }
 
+    async fn claim_data_dirs(&self) -> Result<Vec<File>, StartError> {
+        let (io, mut lock_files) = (self.io(), Vec::new());
+        for data_dir in &self.config().data_dirs {
+            let lock_file = claim(io, data_dir).await?;
+            identity::claim_for(io, &lock_file, data_dir, self.config().node_id).await?;
+            lock_files.push(lock_file);
+        }
+        Ok(lock_files)
+    }
+
+    fn hold_for_ever(&self, lock_files: Vec<File>) {
+        let io = self.io().clone();
+        self.io().spawn(Class::Background, async move {
+            let _lock_files = lock_files;
+            loop {
+                io.sleep(std::time::Duration::from_secs(3600)).await;
+            }
+        });
+    }
+
+    /// Of a node that is no broker. Journals and logs that it may have had as one are left alone.
+    async fn start_controller(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
+        self.hold_for_ever(self.claim_data_dirs().await?);
+        let cluster = self.config().cluster.as_ref().expect("a controller has a cluster");
+        let (member, sender) = self.join(cluster, find_metadata(self.io(), &self.config().data_dirs).await?).await?;
+        self.unless_expelled(member.caught_up()).await?;
+        let image = member.begin_to_publish();
+        Ok((Source::Cluster(member, sender), image))
+    }
+
     async fn start_all(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
         config.max_disk.map_or(Ok(()), |most| most.check(config.all_journal_bytes())).map_err(StartError)?;
-        let mut lock_files = Vec::with_capacity(data_dirs.len());
-        for data_dir in data_dirs {
-            let lock_file = claim(io, data_dir).await?;
-            identity::claim_for(io, &lock_file, data_dir, config.node_id).await?;
-            lock_files.push(lock_file);
-        }
+        let lock_files = self.claim_data_dirs().await?;
         let data_dir = find_metadata(io, data_dirs).await?;
         refuse_to_empty_metadata(data_dir, config)?;
         make_room_for_metadata(io, data_dir).await.map_err(StartError::io(data_dir.display()))?;
@@ -119,14 +144,7 @@ impl Core {
         let places = survey.remove_strays(journals).await.map_err(StartError::io(cannot_look))?;
         directories.note_start(io, data_dirs).await;
         self.hand_out(recovered, &image, &places, directories, sender).await?;
-        // Held for as long as the process lives.
-        let io_task = io.clone();
-        io.spawn(Class::Background, async move {
-            let _lock_files = lock_files;
-            loop {
-                io_task.sleep(std::time::Duration::from_secs(3600)).await;
-            }
-        });
+        self.hold_for_ever(lock_files);
         Ok((source, image))
     }
 

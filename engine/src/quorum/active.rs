@@ -49,8 +49,8 @@ pub(super) struct Active {
     /// Brokers that are to be told why they are not registered.
     pub turned_away: Vec<(Sender, String)>,
     asked: VecDeque<(Asker, ControllerRequest)>,
-    /// The index of the entry that is under way.
-    proposed: Option<u64>,
+    /// The index of the entry that is under way, and since when it is.
+    proposed: Option<(u64, Instant)>,
     /// Who waits for it.
     waiting: Vec<(Asker, ControllerReply)>,
     /// When [`ControllerRequest::Tend`] is due, and [`ControllerRequest::Rebalance`].
@@ -160,8 +160,11 @@ impl Active {
                 None => self.sessions.resign(),
             }
         }
-        let applied = self.image().offset;
-        self.proposed.take_if(|index| *index as i64 <= applied);
+        let (applied, stats) = (self.image().offset, &self.io.stats().replication);
+        if let Some((_, since)) = self.proposed.take_if(|(index, _)| *index as i64 <= applied) {
+            stats.controller_commits.record(self.io.now().since(since));
+        }
+        stats.controller_queue.set((self.asked.len() + self.waiting.len()) as i64);
         if self.proposed.is_none() || planted!(RepliesBeforeCommit) {
             std::mem::take(&mut self.waiting)
         } else {
@@ -215,7 +218,8 @@ impl Active {
             self.asked.pop_front();
         }
         // Also a reply without records has its entry: else one that is deposed would confirm what a successor has changed.
-        self.proposed = (!draft.data.is_empty() || !self.waiting.is_empty()).then(|| propose(draft.data));
+        self.proposed =
+            (!draft.data.is_empty() || !self.waiting.is_empty()).then(|| (propose(draft.data), self.io.now()));
     }
 
     /// A broker learns that it is registered from the metadata.

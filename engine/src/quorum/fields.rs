@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::controller::brokers::{Doubts, Fencing, Registration};
 use crate::controller::elections::{ElectionType, Reassignment};
 use crate::controller::features::FeatureUpdate;
+use crate::controller::profiles::Introduction;
 use crate::controller::quotas::QuotaAlteration;
 use crate::controller::scram::{SaltedPassword, ScramAlteration};
 use crate::controller::sessions::Heartbeat;
@@ -20,7 +21,7 @@ use crate::metadata::MetadataRecord;
 use crate::metadata::acls::{
     AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
-use crate::metadata::brokers::{Broker, Fence, Voter};
+use crate::metadata::brokers::{Broker, Fence, Profile, Voter};
 use crate::metadata::configs::ConfigType;
 use crate::metadata::configs::broker_configs::ConfigSource;
 use crate::metadata::partitions::IsrChange;
@@ -51,6 +52,7 @@ variants!(ControllerRequest {
     22 => AlterClientQuotas { alterations, validate_only },
     23 => AlterUserScramCredentials(alterations),
     24 => UpdateFeatures { updates, validate_only },
+    25 => Introduce(introduction),
 });
 
 variants!(ControllerReply {
@@ -119,6 +121,15 @@ sent_as!(
         _ => None,
     }
 );
+sent_as!(
+    Profile: Bytes,
+    |profile| encode_all(&[MetadataRecord::Profile { id: 0, profile: profile.clone() }]),
+    |mut bytes| match MetadataRecord::decode(&mut bytes) {
+        Ok(MetadataRecord::Profile { profile, .. }) => Some(profile),
+        _ => None,
+    }
+);
+fields!(Introduction { id, directory_id, address, profile });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
 fields!(Registration { broker, directories, doubts, is_disk_replaced });
 fields!(Doubts { unproved, only_known, holed });

@@ -169,6 +169,16 @@ impl Member {
         self.is_active.get()
     }
 
+    /// How many entries that it knows to be committed its clients do not see yet.
+    pub(crate) fn lag(&self) -> i64 {
+        (self.committed.get().max(self.image().offset) - self.shown()).max(0)
+    }
+
+    /// When it has last heard the active controller.
+    pub(crate) fn controller_heard(&self) -> Option<Instant> {
+        self.controller.get().map(|heard| heard.at)
+    }
+
     /// Asks the controller, wherever that is. The reply is REQUEST_TIMED_OUT if none has answered; the change may be made all the same.
     pub fn ask(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
         self.forward_bell.ring();

@@ -265,6 +265,12 @@ impl RaftLog {
         self.begin_anew(self.kept.head()).await
     }
 
+    /// It gives up its entries, and is another disk from now on: that has no vote, and its broker no seat.
+    pub(super) async fn become_other(&mut self, directory_id: Uuid) -> io::Result<()> {
+        self.kept.identity.as_mut().expect("a voter has one").directory_id = directory_id;
+        self.begin_anew(self.kept.head()).await
+    }
+
     /// It begins that cluster, with `image`, so many terms later.
     pub(super) async fn go_on_alone(
         &mut self,

@@ -25,7 +25,7 @@ use crate::io::{Instant, Io};
 use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, Peers};
 use crate::log::metadata_log::COMPACT_AFTER_BYTES;
-use crate::metadata::{MetadataImage, MetadataRecord, brokers};
+use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
 /// The longest time between two rounds.
 const ROUND: Duration = Duration::from_millis(10);
@@ -142,6 +142,11 @@ impl<'a> Round<'a> {
                     Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
                         self.meet(from, message, &mut parts).await?
                     }
+                    Event::Message(_, Message::Raft(message), _)
+                        if let Some(lost) = parts.voter.lost_entry(&message) =>
+                    {
+                        return self.give_up_vote(parts.voter.log(), lost).await;
+                    }
                     event => self.take(event, &mut parts)?,
                 }
             }
@@ -160,7 +165,7 @@ impl<'a> Round<'a> {
                 .await?;
             self.say_hello(false);
             self.look_at_founding(parts.voter.log()).await?;
-            let last_news = self.member.controller().map(|heard| heard.at).max(self.turned_away);
+            let last_news = self.member.controller_heard().max(self.turned_away);
             if io.now().since(last_news.unwrap_or(began)) > REMINDER {
                 self.remind(|| {
                     "no controller is heard: a majority of the voters has to be up, and within reach".to_owned()
@@ -197,6 +202,16 @@ impl<'a> Round<'a> {
             }),
         }
         Ok(())
+    }
+
+    /// An older copy of a disk has forgotten entries and votes. The next controller could not tell, so that the copy has to say so itself.
+    async fn give_up_vote(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
+        let (last, node_id) = (log.kept().last_index(), self.identity.node_id);
+        log.become_other(random_id(&mut || self.io.random_u64())).await?;
+        Err(io::Error::other(format!(
+            "this voter had acknowledged entry {lost}, and its log ends at {last}: the data directory is an older copy, and has given up \
+             its vote; start with the one that it had, or with this one again and run `corelog cluster replace-disk {node_id}`"
+        )))
     }
 
     /// F6.
@@ -254,7 +269,7 @@ impl<'a> Round<'a> {
                 self.peers.answer(from, Message::Welcome(founding.clone(), voter.log().kept().cluster_epochs.clone()));
             }
             Message::Hello(hello) => self.hear(from, hello),
-            Message::Raft(message) => voter.step(from.node_id, message, active)?,
+            Message::Raft(message) => voter.step(from.node_id, message, active),
             Message::Beat(beat) => self.answer_beat(from, beat, parts),
             Message::Register(registration, echo) => {
                 drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
@@ -331,6 +346,12 @@ impl<'a> Round<'a> {
         voter.follow(&image, founding);
         self.member.set_receiving(active.receiving());
         if image.offset > self.member.image().offset {
+            if let Some((feature, level)) = features::unsupported(&image) {
+                return Err(io::Error::other(format!(
+                    "this cluster has finalised level {level} of {feature}, which this version of Corelog does not support; start a \
+                     newer one"
+                )));
+            }
             let was_registered = self.member.is_registered();
             if image.offset >= self.member.hints.borrow().0 {
                 self.member.hints.take();

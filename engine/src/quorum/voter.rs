@@ -197,26 +197,20 @@ impl Voter {
         }
     }
 
-    /// Takes a message of that node. One for another directory of this node counts for nothing.
-    ///
-    /// # Errors
-    /// If it shows that this log has lost entries which it had acknowledged.
-    pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) -> io::Result<()> {
+    /// The entry that it had acknowledged, if the message shows that its log lacks that: the log is an older copy.
+    pub(super) fn lost_entry(&self, message: &Message) -> Option<u64> {
+        let raft = &self.node.raft;
+        let is_of_leader = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
+        Some(message.commit)
+            .filter(|commit| is_of_leader && message.to == raft.id && *commit > raft.raft_log.last_index())
+    }
+
+    /// Takes a message of that node, which shows no lost entry. One for another directory of this node counts for nothing.
+    pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) {
         let raft = &self.node.raft;
         // It may have got its vote by an entry that this one lacks.
         if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id || message.term == 0 {
-            return Ok(());
-        }
-        let last_index = raft.raft_log.last_index();
-        if message.get_msg_type() == MessageType::MsgHeartbeat
-            && message.term >= raft.term
-            && message.commit > last_index
-        {
-            return Err(io::Error::other(format!(
-                "this voter had acknowledged entry {}, and its log ends at {last_index}: the data directory is an older copy; \
-                 start with the one that it had",
-                message.commit
-            )));
+            return;
         }
         match message.get_msg_type() {
             MessageType::MsgSnapshot => {
@@ -224,7 +218,7 @@ impl Voter {
                 let is_busy = self.restoring.as_ref().is_some_and(|restoring| restoring.offset != image.offset);
                 // Raft ignores one that does not name its receiver.
                 if image.offset < message.index as i64 || term > message.term || is_busy || !self.has_vote() {
-                    return Ok(());
+                    return;
                 }
                 let metadata = message.mut_snapshot().mut_metadata();
                 (metadata.index, metadata.term) = (image.offset as u64, term);
@@ -239,7 +233,7 @@ impl Voter {
         }
         match self.node.step(message) {
             // Its sender has no vote any more.
-            Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
+            Ok(()) | Err(raft::Error::StepPeerNotFound) => {}
             Err(error) => unreachable!("no message is local, and none is a proposal: {error}"),
         }
     }

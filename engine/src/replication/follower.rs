@@ -31,15 +31,26 @@ pub(super) struct Follower {
     /// The last start and end that the leader was told, and in which of its rounds.
     told: Option<(i64, i64)>,
     round: u32,
+    /// Whether it has judged an append of this leader.
+    has_begun: bool,
 }
 
 impl Follower {
     pub(super) fn new(leader: i32) -> Follower {
-        Follower { leader, matched: None, told: None, round: 0 }
+        Follower { leader, matched: None, told: None, round: 0, has_begun: false }
+    }
+
+    /// Whether the two logs may have been compacted by records that an unclean election has taken from the other: then the same epochs
+    /// do not mean the same values.
+    pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
+        let (own, of_leader) = (log.bounds.holes, append.bounds.holes);
+        let has_holes = if log.start == log.end { own > of_leader } else { own.max(of_leader) > log.start };
+        !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
     /// R5, R6.
     pub(super) fn on_append(&mut self, append: &Append, high_watermark: &mut i64, log: LogView<'_>) -> Step {
+        self.has_begun = true;
         if planted!(FollowerHwUnmatched) {
             *high_watermark = append.high_watermark.min(log.durable_end).max(*high_watermark);
         }

@@ -208,6 +208,10 @@ impl Leader {
             || (rivals.all(|rival| contacts.hears(now, rival.process)) && !(is_sole_seat && self.fears_unclean))
     }
 
+    pub(super) fn durable_end_of(&self, broker: i32) -> Option<i64> {
+        self.followers.iter().find(|follower| follower.process.broker == broker)?.durable_end
+    }
+
     fn follower(&mut self, broker: i32) -> Option<&mut Progress> {
         self.followers.iter_mut().find(|follower| follower.process.broker == broker)
     }

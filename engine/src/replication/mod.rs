@@ -117,8 +117,10 @@ pub struct Replica {
     epoch: i32,
     committed: Committed,
     role: Role,
-    /// The leader epoch of the newest image, if that gives it no seat.
-    seatless_in: Option<i32>,
+    /// The leader epoch of the newest image.
+    applied_epoch: i32,
+    /// Whether that gives it no seat.
+    is_seatless: bool,
     /// Those that it has followed and that may not know that this is over.
     deposed: Vec<i32>,
 }
@@ -141,7 +143,8 @@ impl Replica {
             epoch: log.epoch_at(log.end - 1),
             committed,
             role: Role::Unregistered,
-            seatless_in: None,
+            applied_epoch: NO_EPOCH,
+            is_seatless: false,
             deposed: Vec::new(),
         }
     }
@@ -157,7 +160,8 @@ impl Replica {
         }
         self.pass_unclean(state.unclean_epoch, log);
         let is_first = matches!(self.role, Role::Unregistered);
-        self.seatless_in = state.seats().all(|seat| seat != self.own.broker).then_some(state.leader_epoch);
+        (self.applied_epoch, self.is_seatless) =
+            (state.leader_epoch, state.seats().all(|seat| seat != self.own.broker));
         assert!(!is_first || state.leader_epoch >= self.epoch, "a log has no epoch from after its registration");
         if is_first || state.leader_epoch > self.epoch {
             self.begin_epoch(state.leader_epoch, state.leader);
@@ -245,6 +249,11 @@ impl Replica {
     /// Where the log begins on all of these, and on the ELR (R19).
     pub fn start_on_all(&self, log: LogView<'_>) -> i64 {
         self.leading().map_or(0, |leader| leader.start_on_all(log))
+    }
+
+    /// How many records a follower lacks on stable storage; of one that has not answered in this epoch, at least.
+    pub fn lag_of(&self, follower: i32, log: LogView<'_>) -> i64 {
+        self.leading().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
     }
 
     /// Whether anything is to be sent or asked if only time passes.
@@ -343,23 +352,31 @@ impl Replica {
         }
         let Role::Follower(follower) = &mut self.role else { unreachable!("S8: an epoch has one leader") };
         assert_eq!(follower.leader, leader, "S8: an epoch has one leader");
+        if follower.may_differ_in_holes(append, log) && !planted!(HolesKeptAcrossUnclean) {
+            // K10. A seat has been through that since, which only an image of this epoch can tell.
+            if self.applied_epoch < self.epoch {
+                return Step::Answer(append.refused(message::Hindrance::NotReady));
+            } else if self.is_seatless {
+                return Step::Empty(append.log_start);
+            }
+        }
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
     /// Whether it follows a leader, and the newest image has it in the ISR or ELR.
     pub fn follows_with_seat(&self) -> bool {
-        !self.leads() && self.leader().is_some() && self.seatless_in.is_none()
+        !self.leads() && self.leader().is_some() && !self.is_seatless
     }
 
     /// Whether it has no seat, and none can be on its way: then it may give up what it has. A leader only asks for who has answered in
     /// its epoch.
     pub fn may_give_up_log(&self) -> bool {
-        self.is_unknown_to_leaders() && self.seatless_in == Some(self.epoch)
+        self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
     /// Whether the newest image gives it no seat, and it has promised nothing in the newest epoch.
     pub fn is_unknown_to_leaders(&self) -> bool {
-        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing()) && self.seatless_in.is_some()
+        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing()) && self.is_seatless
     }
 
     /// Its log was emptied.

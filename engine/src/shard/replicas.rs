@@ -33,7 +33,7 @@ use crate::replication::{Committed, LogView, Metadata, Patience, Process, Replic
 use links::{Link, Upstream};
 use mending::Mending;
 use repairs::Repairs;
-use sending::Throttles;
+use sending::{Outlet, Throttles};
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
 const TICK: Duration = Duration::from_millis(50);
@@ -75,8 +75,8 @@ pub(super) struct Replicated {
     is_held: bool,
     /// Whether its log is being cut or emptied, or waits for a checkpoint: it is given neither appends nor metadata.
     is_being_mended: bool,
-    /// Of a leader: to each follower, and how that is throttled.
-    followers: Vec<(Rc<Link>, Throttles)>,
+    /// Of a leader: to each follower.
+    followers: Vec<Outlet>,
     /// And how many the ISR has.
     in_sync: Option<u64>,
     /// Of a follower: by which its last append has come.
@@ -239,7 +239,7 @@ impl Shard {
             of_follower: !state.isr.contains(&broker)
                 && is_listed(topic, "follower.replication.throttled.replicas", id.partition, broker),
         };
-        let link = |broker: &i32| Some((self.link_for(image, *broker, id)?, throttles(*broker)));
+        let link = |broker: &i32| Some(Outlet::new(self.link_for(image, *broker, id)?, throttles(*broker)));
         it.followers = followers.filter_map(link).collect();
         // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
         let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
@@ -258,7 +258,9 @@ impl Shard {
         }
         self.follow_up(partition);
         self.tell_followers(partition);
-        if partition.leads_in() == Some(state.unclean_epoch) {
+        // K7: no member lacks what is below its own H. The image of its unclean election may have been left out.
+        let ends_below_holes = || partition.log.borrow().log_end_offset() < partition.log.borrow().bounds().holes;
+        if partition.leads_in().is_some_and(|epoch| epoch == state.unclean_epoch || ends_below_holes()) {
             accept_loss(&mut partition.log.borrow_mut());
             self.watched.touch(&partition.log, &mut partition.log.borrow_mut());
         }
@@ -325,7 +327,7 @@ impl Shard {
     pub(super) fn tell_followers(&self, partition: &Partition) {
         if let Some(it) = partition.replicated.as_ref().filter(|it| !it.followers.is_empty()) {
             let id = partition.log.borrow().id;
-            it.followers.iter().for_each(|(link, _)| link.note_due(id));
+            it.followers.iter().for_each(|follower| follower.link.note_due(id));
             self.cluster().watch(id);
         }
     }
@@ -352,7 +354,10 @@ impl Shard {
                 cluster.isr_changes.borrow_mut().insert(id, change);
                 cluster.isr_bell.ring();
             }
-            it.followers.iter().for_each(|(link, _)| link.note_due(id));
+            for follower in &it.followers {
+                follower.link.note_due(id);
+                follower.count_lag(it.replica.lag_of(follower.link.broker, log));
+            }
             it.replica.leads() && !it.serves()
         });
         // Its clients are to look for the one that may have taken its place.

@@ -9,7 +9,7 @@ use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, Sas
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ApiKey, ErrorCode, Str};
 
-use crate::apis::SERVED;
+use crate::apis::{Api, SERVED};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 
@@ -34,8 +34,9 @@ pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         return call.answer(&ApiVersionsResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
+    let is_served = |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_served_at(call.client.endpoint_type));
     call.answer(&ApiVersionsResponse {
-        api_keys: SERVED.iter().copied().map(listed).collect(),
+        api_keys: SERVED.iter().copied().filter(is_served).map(listed).collect(),
         supported_features: supported_features(call.version),
         finalized_features_epoch: image.offset.max(0),
         finalized_features: finalized_features(&image),

@@ -7,6 +7,7 @@ use engine::controller::request::NewTopic;
 use engine::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
 use engine::coordinator::Kind;
 use engine::io::Pace;
+use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::is_internal;
 use engine::metadata::partitions::{NO_LEADER, PartitionState};
@@ -22,10 +23,11 @@ use engine::protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
-use engine::protocol::{ErrorCode, Str, Uuid};
+use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 
+use super::cluster::may;
 use super::topics::Mutations;
-use super::{route, turn_to_tell};
+use super::{outcome, route, turn_to_tell};
 use crate::access::{OPERATIONS_NOT_ASKED, allows, authorize, authorized_operations};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
@@ -33,8 +35,6 @@ use crate::call::{Answer, Call, HangUp};
 
 /// From this version on topics may be named by id.
 const BY_ID: i16 = 12;
-/// DescribeCluster's code for brokers, as against controllers.
-const BROKERS: i8 = 1;
 
 /// So many partitions are shown at a cost of one (see [`Pace`]).
 const PARTITIONS_PER_COST: usize = 8;
@@ -275,43 +275,85 @@ impl Shown {
     }
 }
 
-/// Brokers alone.
+/// Brokers alone; or controllers, to who has come by a controller's endpoint.
 ///
 /// # Errors
-/// If the request cannot be read.
-pub fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+/// If the request cannot be read, or the node stops.
+pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeClusterRequest = call.decode()?;
-    let image = broker.image();
-    if call.version >= 1 && request.endpoint_type != BROKERS {
-        let controllers = request.endpoint_type == 2;
-        let error = if controllers { ErrorCode::MismatchedEndpointType } else { ErrorCode::UnsupportedEndpointType };
-        let message = match controllers {
-            true => "The request was sent to an endpoint of type BROKER, but we wanted an endpoint of type CONTROLLER",
-            false => "Unsupported endpoint type",
-        };
-        let error_message = Some(Str::Borrowed(message));
-        return call.answer(&DescribeClusterResponse { error_code: error.code(), error_message, ..Default::default() });
-    }
-    let shown = image.brokers.values().filter(|known| request.include_fenced_brokers || !image.is_fenced(known.id));
-    let brokers = shown.filter_map(|known| {
-        let endpoint = Broker::last_endpoint(&image, known.id)?;
-        Some(DescribeClusterBroker {
-            broker_id: known.id,
-            host: Str::Borrowed(&endpoint.host),
-            port: endpoint.port.into(),
-            rack: known.rack.as_deref().map(Str::Borrowed),
-            is_fenced: image.is_fenced(known.id),
-        })
+    let own = call.client.endpoint_type;
+    let allowed = check_endpoint_type(own, request.endpoint_type, call.version).and_then(|()| match own {
+        EndpointType::Broker => Ok(()),
+        EndpointType::Controller => may(broker, call, Operation::Alter),
     });
-    let asked = request.include_cluster_authorized_operations;
+    if allowed.is_err() {
+        let (error_code, error_message) = outcome(&allowed);
+        return call.answer(&DescribeClusterResponse { error_code, error_message, ..Default::default() });
+    }
+    let controller_id = if own == EndpointType::Broker { broker.node_id() } else { controller_to_ask(broker).await? };
+    let image = broker.image();
     call.answer(&DescribeClusterResponse {
-        endpoint_type: BROKERS,
+        endpoint_type: own as i8,
         cluster_id: Str::Borrowed(&image.cluster_id),
-        controller_id: broker.node_id(),
-        brokers: brokers.collect(),
-        cluster_authorized_operations: cluster_operations(broker, call, asked),
+        controller_id,
+        brokers: match own {
+            EndpointType::Broker => shown_brokers(&image, request.include_fenced_brokers),
+            EndpointType::Controller => shown_controllers(&image),
+        },
+        cluster_authorized_operations: cluster_operations(broker, call, request.include_cluster_authorized_operations),
         ..Default::default()
     })
+}
+
+fn check_endpoint_type(own: EndpointType, asked: i8, version: i16) -> Result<(), Refusal> {
+    let mismatch = |is, wanted| {
+        let why =
+            format!("The request was sent to an endpoint of type {is}, but we wanted an endpoint of type {wanted}");
+        Refusal::new(if version == 0 { ErrorCode::InvalidRequest } else { ErrorCode::MismatchedEndpointType }, why)
+    };
+    match own {
+        _ if asked == own as i8 => Ok(()),
+        EndpointType::Broker if asked == EndpointType::Controller as i8 => Err(mismatch("BROKER", "CONTROLLER")),
+        EndpointType::Controller if asked == EndpointType::Broker as i8 => Err(mismatch("CONTROLLER", "BROKER")),
+        _ => Err(Refusal::new(ErrorCode::UnsupportedEndpointType, "Unsupported endpoint type")),
+    }
+}
+
+/// The active controller; −1 if there is none. If that one has no endpoint it is this node, which passes requests on.
+async fn controller_to_ask(broker: &Broker) -> Result<i32, HangUp> {
+    let Some(ControllerReply::DescribeQuorum(state)) = broker.core.controller(ControllerRequest::DescribeQuorum).await
+    else {
+        return Err(HangUp::Stopping);
+    };
+    let is_reached = |id: i32| shown_controllers(&broker.image()).iter().any(|shown| shown.broker_id == id);
+    Ok(state.ok().flatten().map_or(-1, |state| if is_reached(state.leader) { state.leader } else { broker.node_id() }))
+}
+
+fn shown_node(broker_id: i32, endpoint: &Endpoint) -> DescribeClusterBroker<'_> {
+    DescribeClusterBroker {
+        broker_id,
+        host: Str::Borrowed(&endpoint.host),
+        port: endpoint.port.into(),
+        rack: None,
+        is_fenced: false,
+    }
+}
+
+fn shown_brokers(image: &MetadataImage, with_fenced: bool) -> Vec<DescribeClusterBroker<'_>> {
+    let brokers = image.brokers.values().filter(|known| with_fenced || !image.is_fenced(known.id));
+    let shown = brokers.filter_map(|known| {
+        let (rack, is_fenced) = (known.rack.as_deref().map(Str::Borrowed), image.is_fenced(known.id));
+        Some(DescribeClusterBroker { rack, is_fenced, ..shown_node(known.id, Broker::last_endpoint(image, known.id)?) })
+    });
+    shown.collect()
+}
+
+fn shown_controllers(image: &MetadataImage) -> Vec<DescribeClusterBroker<'_>> {
+    image
+        .profiles
+        .iter()
+        .filter_map(|(id, profile)| Some(shown_node(*id, profile.controller_endpoint.as_ref()?)))
+        .collect()
 }
 
 /// Topics and their partitions, page by page.

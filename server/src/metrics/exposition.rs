@@ -3,6 +3,7 @@
 //! The invariant: each family is told once, with its help and type before its samples; the README's table names them all,
 //! and `tests/process` holds that. It decides what a figure is called and nothing else.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use engine::accounts::Class;
 use engine::io::Instant;
 use engine::protocol::{ApiKey, ErrorCode};
-use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram};
+use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
 
 use super::process::ProcessFigures;
 use crate::apis::SERVED;
@@ -163,16 +164,27 @@ impl Text<'_> {
         self.gauge("corelog_active_controller", help, |core| &core.replication.is_controller);
         let help = "The last entry of a cluster's metadata that clients see here.";
         self.gauge("corelog_metadata_offset", help, |core| &core.replication.metadata_offset);
+        let help = "Entries of the metadata that are known to be committed, and that clients do not see here yet.";
+        self.gauge("corelog_metadata_lag_entries", help, |core| &core.replication.metadata_lag);
+        let help = "Requests that wait at the active controller.";
+        self.gauge("corelog_controller_queued_requests", help, |core| &core.replication.controller_queue);
+        let help = "Time from the proposal of an entry until the active controller has applied it.";
+        self.family("corelog_controller_commit_seconds", "histogram", help);
+        self.histogram("corelog_controller_commit_seconds", "", |core| &core.replication.controller_commits);
         let help = "Times that a partition has got this broker for its leader.";
         self.counter("corelog_leader_changes_total", help, |core| &core.replication.leader_changes);
         let help = "Followers that have left the ISR of a partition that it leads.";
         self.counter("corelog_isr_shrinks_total", help, |core| &core.replication.isr_shrinks);
         let help = "Followers that have joined one.";
         self.counter("corelog_isr_expands_total", help, |core| &core.replication.isr_expands);
-        let help = "Bytes of batches sent to followers.";
-        self.counter("corelog_replication_sent_bytes_total", help, |core| &core.replication.sent_bytes);
-        let help = "Bytes of batches received from leaders.";
-        self.counter("corelog_replication_received_bytes_total", help, |core| &core.replication.received_bytes);
+        let help = "Bytes of batches sent to each follower.";
+        self.by_peer("corelog_replication_sent_bytes_total", "counter", help, |peer| peer.sent_bytes.get().into());
+        let help = "Bytes of batches received from each leader.";
+        self.by_peer("corelog_replication_received_bytes_total", "counter", help, |peer| {
+            peer.received_bytes.get().into()
+        });
+        let help = "Records of partitions that this broker leads which each follower lacks on stable storage.";
+        self.by_peer("corelog_replication_lag_records", "gauge", help, |peer| peer.lag.get().into());
         let help = "Damaged runs that were written again from another replica.";
         self.counter("corelog_repaired_runs_total", help, |core| &core.replication.repaired_runs);
     }
@@ -272,6 +284,15 @@ impl Text<'_> {
     fn gauge(&mut self, name: &str, help: &str, of: fn(&CoreStats) -> &Gauge) {
         let value: i64 = self.cores.iter().map(|core| of(core).get()).sum();
         self.one(name, "gauge", help, value);
+    }
+
+    fn by_peer(&mut self, name: &str, kind: &str, help: &str, of: fn(&PeerStats) -> i128) {
+        self.family(name, kind, help);
+        let mut totals: BTreeMap<i32, i128> = BTreeMap::new();
+        for (broker, peer) in self.cores.iter().flat_map(|core| core.replication.peers()) {
+            *totals.entry(broker).or_default() += of(&peer);
+        }
+        totals.into_iter().for_each(|(broker, total)| self.sample(name, &label("peer", &broker.to_string()), total));
     }
 
     fn counters(&mut self, name: &str, help: &str, key: &str, values: &[(&str, CounterOf)]) {

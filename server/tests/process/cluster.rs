@@ -5,9 +5,13 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
+use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use engine::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
+use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
+use engine::protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
 use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
+use engine::protocol::{ApiKey, ErrorCode};
 use serde_json::Value;
 
 use crate::broker::{Folder, await_some, command, listening, terminate};
@@ -314,6 +318,47 @@ fn a_second_node_with_an_id_is_told_so_and_disturbs_nobody() {
         assert_eq!((cluster.values(0), cluster.leader(0)), (vec!["first".to_owned()], Some(1)));
         cluster.lose_disk(3);
     }
+}
+
+#[test]
+fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
+    let mut cluster = Cluster::new(7, &[0, 1]);
+    let endpoints = [0, 1].map(|number| cluster.address(number, 20_000));
+    cluster.start(0, &["--controller-listen", &endpoints[0].to_string()]);
+    cluster.start(1, &["--controller-listen", &endpoints[1].to_string(), "--roles", "controller"]);
+    (0..2).for_each(|number| cluster.await_ready(number));
+    let active = cluster.await_status(0, "a controller", |status| status["controller"].is_i64())["controller"].clone();
+    let describe = |address, endpoint_type| {
+        let read = |told: DescribeClusterResponse<'_>| {
+            let nodes = told.brokers.iter().map(|node| format!("{}:{}", node.host, node.port));
+            (ErrorCode::from_code(told.error_code).expect("a code"), told.controller_id, nodes.collect::<Vec<_>>())
+        };
+        let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
+        Client::connect(address).expect("it listens").ask(&request, 2, read).expect("an answer")
+    };
+    assert_eq!(describe(cluster.of_clients(0), 2).0, ErrorCode::MismatchedEndpointType);
+    for (endpoint, name) in endpoints.into_iter().zip(["one", "other"]) {
+        let (error, controller, nodes) =
+            await_some("both", || Some(describe(endpoint, 2)).filter(|it| it.2.len() == 2));
+        assert_eq!((error, &Value::from(controller)), (ErrorCode::None, &active));
+        assert_eq!(nodes, endpoints.map(|it| it.to_string()));
+        assert_eq!(describe(endpoint, 1).0, ErrorCode::MismatchedEndpointType);
+
+        let mut client = Client::connect(endpoint).expect("it listens");
+        let topic =
+            CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
+        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
+        assert_eq!(client.ask(&request, 7, |told| told.topics[0].error_code).expect("an answer"), 0);
+        let request = DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 10_000, ..Default::default() };
+        assert_eq!(client.ask(&request, 5, |told| told.responses[0].error_code).expect("an answer"), 0);
+        let names_topics =
+            |told: ApiVersionsResponse<'_>| told.api_keys.iter().any(|it| it.api_key == ApiKey::Metadata.code());
+        assert!(!client.ask(&ApiVersionsRequest::default(), 2, names_topics).expect("an answer"));
+        client.ask(&MetadataRequest::default(), 12, |_| ()).expect_err("its connection is closed");
+    }
+    terminate(&cluster.nodes[&1]);
+    cluster.await_end(1);
+    cluster.await_said(1, "stopped, everything");
 }
 
 #[test]

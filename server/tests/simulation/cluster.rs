@@ -98,6 +98,7 @@ impl Cluster {
                 controllers: listed.clone().collect(),
                 listen: for_nodes(broker),
                 endpoints,
+                controller_endpoint: None,
             }));
         }
     }
@@ -202,6 +203,7 @@ impl Broker {
         let config = Arc::new(BrokerConfig {
             node: Arc::new(node),
             listen: self.address,
+            controller_listen: None,
             advertised_host: self.address.ip().to_string(),
             advertised_port: 0,
             shared: Shared::default(),
@@ -253,6 +255,22 @@ impl Broker {
     /// The next lives have a blank disk, and no other.
     pub(crate) fn lose_disk(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[1].into()]);
+    }
+
+    /// Copies the data directory, between two lives.
+    pub(crate) fn copy_disk(&self) {
+        for (path, _) in self.world.files(self.broker) {
+            if let Some((name, content)) =
+                path.strip_prefix(DATA_DIR).ok().zip(self.world.file_content(self.broker, &path))
+            {
+                self.world.put_file(self.broker, &Path::new(DATA_DIRS[2]).join(name), &content);
+            }
+        }
+    }
+
+    /// The next lives have that copy, and no other disk.
+    pub(crate) fn go_back_to_copy(&self) {
+        self.data_dirs.replace(vec![DATA_DIRS[2].into()]);
     }
 
     /// Shards of the life that began last.

@@ -50,7 +50,7 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) fn new(shared: Rc<Shared>, io: Io, chance: Chance, topic: Topic, group: &'static str) -> Member {
         let committer = Committer { group, member: String::new(), generation: -1 };
-        Member { line: Line::new(shared, io), chance, topic, committer, positions: BTreeMap::new() }
+        Member { line: Line::of_group(shared, io, group), chance, topic, committer, positions: BTreeMap::new() }
     }
 
     /// Begins with partitions that are new to it, where the group is.
@@ -81,7 +81,11 @@ impl Member {
         let (position, mut end) = self.positions[&partition];
         if position >= end {
             let how = draw_how(&mut self.chance);
-            end = fetch(&mut self.line, &self.topic, partition, position, how).await?.end;
+            end = match self.line.shared.is_of_cluster() {
+                // There others read.
+                true => i64::MAX,
+                false => fetch(&mut self.line, &self.topic, partition, position, how).await?.end,
+            };
             self.positions.insert(partition, (position, end));
         }
         if position >= end {
@@ -113,7 +117,7 @@ impl Member {
             return;
         }
         let (topic, committer) = (self.topic.clone(), self.committer.clone());
-        let mut line = Line::new(shared.clone(), io.clone());
+        let mut line = Line::of_group(shared.clone(), io.clone(), committer.group);
         let late = self.chance.log_below(13);
         shared.count("zombies");
         shared.clone().run(&io, async move {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine::planted::{Bug, plant};
 
 use crate::report::{Kind, judge};
-use crate::{COORDINATORS, RECORDS, THREE, setting};
+use crate::{COORDINATORS, MOVING_COORDINATORS, RECORDS, THREE, setting};
 
 /// They need groups or transactions: for the workload that has them.
 const OF_COORDINATORS: [Bug; 7] = [
@@ -116,6 +116,8 @@ fn planted_bugs_are_found() {
         let seeds = if bug == RARE { 10 * seeds } else { seeds };
         let kind = if OF_COORDINATORS.contains(&bug) {
             COORDINATORS
+        } else if bug == Bug::RepeatsEndedTransaction {
+            MOVING_COORDINATORS
         } else if Bug::OF_CLUSTERS.contains(&bug) {
             THREE
         } else {

@@ -1,6 +1,6 @@
 //! One seed of a cluster: three or five brokers under load and faults, then peace, and judgement of every replica.
 //!
-//! The clients ([`load`], [`atomic`]) find leaders and coordinators as Kafka's do ([`router`]). What they are told goes into
+//! The clients ([`load`], [`atomic`], [`sharing`], [`voters`], and one node's members of groups) find leaders and coordinators as Kafka's do ([`router`]). What they are told goes into
 //! [`known`]. In peace each replica of each partition is made its leader in turn, and has to show all of that.
 
 mod atomic;
@@ -9,6 +9,8 @@ mod known;
 mod load;
 mod nemesis;
 mod router;
+mod sharing;
+mod voters;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ pub(crate) use damage::live_of_damage;
 use known::Topic;
 use load::Clients;
 use nemesis::Nemesis;
+pub(crate) use router::Router;
 
 /// Each seed acknowledges at least so many records; with transactions, of these.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;
@@ -48,7 +51,7 @@ pub(crate) fn live_of_five(seed: u64) -> Outcome {
     live(seed, 5, false)
 }
 
-/// Three, with transactions and committed offsets.
+/// Three, with transactions, members of groups of both protocols, and a share group.
 pub(crate) fn live_of_coordinators(seed: u64) -> Outcome {
     live(seed, 3, true)
 }
@@ -59,14 +62,20 @@ fn live(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     crate::seed::draw_lacks(seed, &mut faults);
     let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| layout(&mut chance)).collect());
     cluster.tie_together(*chance.pick(&[3, 3, count]));
-    let topics: &[Topic] = if has_coordinators { &[Topic::Atomic] } else { &[Topic::Kept, Topic::Keyed, Topic::Short] };
+    let topics: &[Topic] = match has_coordinators {
+        true => &[Topic::Atomic, Topic::Kept],
+        false => &[Topic::Kept, Topic::Keyed, Topic::Short, Topic::Risky],
+    };
     let factors = *chance.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
     let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut chance);
     let mut nemesis = Nemesis::new(&cluster, &clients, chance);
     nemesis.begin();
-    let least = if has_coordinators { LEAST_IN_TRANSACTIONS } else { LEAST_ACKNOWLEDGED };
+    let has_enough = || match has_coordinators {
+        true => clients.known.borrow().in_transactions >= LEAST_IN_TRANSACTIONS,
+        false => clients.known.borrow().acknowledged >= LEAST_ACKNOWLEDGED,
+    };
     // Some seeds' faults leave hardly any time in which something can be acknowledged.
-    while nemesis.faults < LEAST_FAULTS || clients.known.borrow().acknowledged < least {
+    while nemesis.faults < LEAST_FAULTS || !has_enough() {
         nemesis.strike();
         if nemesis.faults > 10 * LEAST_FAULTS {
             nemesis.calm_down();
@@ -96,22 +105,33 @@ fn sweep(cluster: &Cluster, clients: &Rc<Clients>) {
 }
 
 fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcome {
-    let known = clients.known.take();
+    let (known, groups, mut tally) = (clients.known.take(), clients.members.groups.take(), nemesis.tally);
+    let (commits, _, assignments) = groups.counts();
+    let counts = [
+        ("changes of voters", clients.voter_changes.get()),
+        ("records in transactions", known.in_transactions),
+        ("commits of members", commits),
+        ("assignments", assignments),
+        ("records accepted in a share group", clients.given.borrow().accepted),
+        ("records that unclean elections took", known.given_up),
+    ];
+    tally.extend(counts.into_iter().filter(|(_, count)| *count > 0));
     Outcome {
         summary: Summary { acknowledged: known.acknowledged, read: known.read, sent: known.acknowledged },
         crashes: nemesis.crashes,
         starts: nemesis.starts,
         coverage: cluster.world.coverage(),
         excused: BTreeMap::new(),
-        violations: Vec::new(),
+        violations: groups.finish(),
         trace: cluster.world.trace_hash(),
         lived: cluster.world.now().since(Instant::default()),
-        tally: nemesis.tally,
+        tally,
     }
 }
 
 /// Everything is small, so that journals are used again, followers catch up from segments, and the quorum makes snapshots.
 fn layout(chance: &mut Chance) -> Layout {
+    let session_ms = crate::reconciling::SESSION_MS.to_string();
     let settings = [
         ("log.cleaner.backoff.ms", "100"),
         ("log.retention.check.interval.ms", "200"),
@@ -119,6 +139,18 @@ fn layout(chance: &mut Chance) -> Layout {
         ("replica.lag.time.max.ms", "2500"),
         ("offsets.topic.num.partitions", "2"),
         ("transaction.state.log.num.partitions", "2"),
+        ("share.coordinator.state.topic.num.partitions", "2"),
+        ("group.initial.rebalance.delay.ms", "0"),
+        ("group.min.session.timeout.ms", "100"),
+        ("group.consumer.heartbeat.interval.ms", "100"),
+        ("group.consumer.min.heartbeat.interval.ms", "100"),
+        ("group.consumer.min.session.timeout.ms", "200"),
+        ("group.consumer.session.timeout.ms", &session_ms),
+        ("group.share.min.record.lock.duration.ms", "1000"),
+        ("group.share.record.lock.duration.ms", "1000"),
+        ("group.share.delivery.count.limit", "10"),
+        // Clocks may jump by a year.
+        ("offsets.retention.minutes", "2147483647"),
     ];
     Layout {
         journal_bytes: 8 * *chance.pick(&[128 << 10, 256 << 10]),

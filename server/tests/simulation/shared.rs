@@ -17,6 +17,7 @@ use engine::protocol::{ErrorCode, Request};
 use crate::chance::Chance;
 use crate::clients::{Topic, error, list_topics, place};
 use crate::connection::{Answer, Connection, Lost};
+use crate::replicated::Router;
 
 /// The topic whose partitions are the lists that transactions append to.
 const LISTS: &str = "lists";
@@ -24,7 +25,7 @@ const LISTS: &str = "lists";
 const MOST_STALE: usize = 64;
 
 /// What one seed's clients do.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Load {
     /// Transactional ids, each with one producer at a time that is alive.
     pub(crate) writers: u64,
@@ -52,7 +53,8 @@ pub(crate) struct Stale {
 pub(crate) struct Shared {
     pub(crate) seed: u64,
     pub(crate) load: Load,
-    pub(crate) address: SocketAddr,
+    /// Of the broker, or of all that a cluster has: there only members of groups share this.
+    addresses: Vec<SocketAddr>,
     pub(crate) transactions: RefCell<Transactions>,
     pub(crate) groups: RefCell<Groups>,
     pub(crate) crashes: Cell<u64>,
@@ -69,11 +71,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(seed: u64, load: Load, address: SocketAddr) -> Rc<Shared> {
+    pub(crate) fn new(seed: u64, load: Load, addresses: Vec<SocketAddr>) -> Rc<Shared> {
         Rc::new(Shared {
             seed,
             load,
-            address,
+            addresses,
             transactions: RefCell::default(),
             groups: RefCell::default(),
             crashes: Cell::new(0),
@@ -96,6 +98,18 @@ impl Shared {
             client.await;
             shared.running.set(shared.running.get() - 1);
         });
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.addresses[0]
+    }
+
+    pub(crate) fn is_of_cluster(&self) -> bool {
+        self.addresses.len() > 1
+    }
+
+    pub(crate) fn set_topic(&self, topic: Option<Topic>) {
+        self.topic.replace(topic);
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -177,18 +191,26 @@ pub(crate) struct Line {
     pub(crate) shared: Rc<Shared>,
     pub(crate) io: Io,
     connection: Option<Connection>,
+    /// In a cluster: the group that all of its requests are about, and the way to its coordinator.
+    group: Option<(&'static str, Router)>,
 }
 
 impl Line {
     pub(crate) fn new(shared: Rc<Shared>, io: Io) -> Line {
-        Line { shared, io, connection: None }
+        Line { shared, io, connection: None, group: None }
+    }
+
+    /// That of a member.
+    pub(crate) fn of_group(shared: Rc<Shared>, io: Io, group: &'static str) -> Line {
+        let router = || Router::new(io.clone(), shared.addresses.clone(), shared.chance(0x90_0000 + shared.number()));
+        Line { group: shared.is_of_cluster().then(|| (group, router())), ..Line::new(shared.clone(), io.clone()) }
     }
 
     /// The connection; a loss if the broker is not there. Coordinators are looked for when it is opened, which makes
     /// their topics.
     pub(crate) async fn connection(&mut self) -> Result<&mut Connection, Lost> {
         if self.connection.is_none() {
-            let opened = Connection::open(&self.io, self.shared.address, self.shared.crashes.get()).await;
+            let opened = Connection::open(&self.io, self.shared.address(), self.shared.crashes.get()).await;
             let Ok(mut opened) = opened else {
                 self.pause(20).await;
                 return Err(Lost);
@@ -203,6 +225,9 @@ impl Line {
 
     /// Asks once.
     pub(crate) async fn ask<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Result<Answer, Lost> {
+        if let Some((group, router)) = &mut self.group {
+            return router.ask_coordinator(group, request, version).await;
+        }
         let asked = match self.connection().await {
             Ok(connection) => connection.ask(request, version).await,
             Err(lost) => Err(lost),
@@ -239,7 +264,7 @@ pub(crate) async fn administrate(shared: Rc<Shared>, io: Io) {
 }
 
 async fn make(shared: &Shared, io: &Io) -> Result<(), Lost> {
-    let mut connection = Connection::open(io, shared.address, shared.crashes.get()).await?;
+    let mut connection = Connection::open(io, shared.address(), shared.crashes.get()).await?;
     let topic = CreatableTopic {
         name: LISTS.into(),
         num_partitions: shared.load.partitions,
@@ -258,6 +283,6 @@ async fn make(shared: &Shared, io: &Io) -> Result<(), Lost> {
         return Err(Lost);
     }
     let found = list_topics(&mut connection).await?.into_iter().find(|topic| topic.name == LISTS);
-    *shared.topic.borrow_mut() = found;
+    shared.set_topic(found);
     Ok(())
 }

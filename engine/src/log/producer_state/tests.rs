@@ -94,6 +94,18 @@ fn a_transaction_opens_with_its_first_batch_and_ends_with_its_marker() {
 }
 
 #[test]
+fn no_batch_is_taken_for_one_of_a_transaction_that_has_ended() {
+    let mut partition = Partition::new();
+    partition.try_append(0, 0, true);
+    assert!(matches!(partition.try_append(0, 0, true), SequenceCheck::Duplicate(_)));
+    partition.try_end(ID, 0, false, 0).expect("it is its own");
+    assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(0, 3, true), SequenceCheck::Append);
+    assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert!(matches!(partition.try_append(0, 3, true), SequenceCheck::Duplicate(_)));
+}
+
+#[test]
 fn a_producer_is_known_until_the_marker_of_its_aborted_transaction_is_in_a_segment() {
     for committed in [false, true] {
         let mut partition = Partition::new();

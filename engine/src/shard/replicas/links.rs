@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::or;
@@ -29,6 +30,7 @@ use crate::replication::Process;
 use crate::replication::message::{Answer, Message};
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
+use crate::stats::PeerStats;
 
 /// Answers wait, and no more appends are read, while so many bytes do that the leader has not taken.
 const UNSENT_ANSWER_BYTES: usize = 1 << 20;
@@ -76,6 +78,7 @@ pub(super) struct Link {
     retargeted: Bell,
     is_up: Cell<bool>,
     pub outbox: Outbox,
+    pub stats: Arc<PeerStats>,
     /// Leaders that may have something to send: from memory, and from segments.
     pub due: Turns,
     pub behind: Turns,
@@ -113,6 +116,7 @@ impl Link {
 pub(super) struct Upstream {
     from: Sender,
     route: Route,
+    pub stats: Arc<PeerStats>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
     answers: RefCell<Vec<(PartitionId, Answer)>>,
@@ -166,6 +170,7 @@ impl Shard {
             retargeted: Bell::default(),
             is_up: Cell::new(false),
             outbox: Outbox::default(),
+            stats: self.io.stats().replication.peer(broker),
             due: Turns::default(),
             behind: Turns::default(),
             throttled_until: Cell::default(),
@@ -286,7 +291,7 @@ impl Shard {
     /// What was under way on the last connection may be lost.
     async fn probe_all(&self, link: &Rc<Link>) {
         link.is_up.set(true);
-        let goes_by_it = |it: &super::Replicated| it.followers.iter().any(|(other, _)| Rc::ptr_eq(other, link));
+        let goes_by_it = |it: &super::Replicated| it.followers.iter().any(|follower| Rc::ptr_eq(&follower.link, link));
         let ids: Vec<PartitionId> = {
             let partitions = self.partitions.borrow();
             partitions
@@ -331,7 +336,8 @@ impl Shard {
     pub(crate) async fn serve_upstream(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
         let (cluster, stream, key) = (self.cluster(), Closing(stream), (from.node_id, route.from as usize));
         let (outbox, answers, bell) = Default::default();
-        let upstream = Rc::new(Upstream { from, route, is_replaced: Cell::new(false), outbox, answers, bell });
+        let stats = self.io.stats().replication.peer(from.node_id);
+        let upstream = Rc::new(Upstream { from, route, stats, is_replaced: Cell::new(false), outbox, answers, bell });
         cluster.upstreams.borrow_mut().insert(key, upstream.clone()).into_iter().for_each(|older| older.end());
         let write = upstream.outbox.write_to(&self.io, &stream.0, || cluster.own);
         let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;

@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::io;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +34,31 @@ const THROTTLE_STEP: Duration = Duration::from_millis(250);
 const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
+
+/// The way from a leader to one of its followers.
+pub(super) struct Outlet {
+    pub link: Rc<Link>,
+    throttles: Throttles,
+    /// Its part in the link's figure.
+    lag: Cell<i64>,
+}
+
+impl Outlet {
+    pub(super) fn new(link: Rc<Link>, throttles: Throttles) -> Outlet {
+        Outlet { link, throttles, lag: Cell::new(0) }
+    }
+
+    /// The follower lacks so many records now.
+    pub(super) fn count_lag(&self, lag: i64) {
+        self.link.stats.lag.add(lag - self.lag.replace(lag));
+    }
+}
+
+impl Drop for Outlet {
+    fn drop(&mut self) {
+        self.count_lag(0);
+    }
+}
 
 /// Whose rates a follower that is not in sync is held to (KIP-73).
 #[derive(Clone, Copy)]
@@ -90,8 +116,8 @@ impl Shard {
         let partitions = self.partitions.borrow();
         let partition = partitions.get(&id)?;
         let it = partition.replicated.as_ref()?;
-        let (_, throttles) = it.followers.iter().find(|(other, _)| std::ptr::eq(&**other, link))?;
-        Some((it.replica.to_send(self.io.now(), link.broker, view(&partition.log.borrow()))?, *throttles))
+        let follower = it.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))?;
+        Some((it.replica.to_send(self.io.now(), link.broker, view(&partition.log.borrow()))?, follower.throttles))
     }
 
     /// These are the first batches of what [`Shard::to_send`] has just said. Gives their bytes; `None` if some are missing.
@@ -113,7 +139,7 @@ impl Shard {
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
         let append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
         appends.push((id, (append, chunks)));
-        self.io.stats().replication.sent_bytes.add(bytes as u64);
+        link.stats.sent_bytes.add(bytes as u64);
         Some(bytes)
     }
 

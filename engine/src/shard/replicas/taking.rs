@@ -39,7 +39,7 @@ impl Shard {
         pace: &Pace,
     ) {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
-        self.io.stats().replication.received_bytes.add(bytes as u64);
+        upstream.stats.received_bytes.add(bytes as u64);
         pace.spend(1 + bytes / BYTES_PER_COST).await;
         let deadline = self.io.now() + self.cluster().patience.retry;
         loop {

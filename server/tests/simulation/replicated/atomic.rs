@@ -89,9 +89,14 @@ impl Writer {
         let committed = !self.router.chance.one_in(4);
         clients.known.borrow_mut().transactions.insert(number, Some(false).filter(|_| !committed));
         self.until_done(async |it| it.end(committed).await).await?;
+        // As librdkafka, if it has not heard that its batches are stored.
+        if !committed && !self.bumps_epoch && self.router.chance.one_in(3) {
+            self.sequence -= RECORDS as i32;
+        }
         let mut known = clients.known.borrow_mut();
         known.transactions.insert(number, Some(committed));
         known.acknowledged += RECORDS as u64 * PARTITIONS as u64;
+        known.in_transactions += RECORDS as u64 * PARTITIONS as u64;
         Ok(())
     }
 

@@ -13,11 +13,17 @@ pub(super) enum Topic {
     Short,
     /// Transactions, all of each or nothing.
     Atomic,
+    /// Only that all replicas have the same in the end: its leaders are elected uncleanly.
+    Risky,
 }
 
 impl Topic {
+    pub(super) fn is_compacted(self) -> bool {
+        matches!(self, Topic::Keyed | Topic::Risky)
+    }
+
     pub(super) fn name(self) -> &'static str {
-        ["kept", "keyed", "short", "atomic"][self as usize]
+        ["kept", "keyed", "short", "atomic", "risky"][self as usize]
     }
 }
 
@@ -36,6 +42,12 @@ pub(super) struct Known {
     /// By its number: whether a transaction was committed, if its producer knows.
     pub transactions: BTreeMap<u64, Option<bool>>,
     pub acknowledged: u64,
+    /// Those of them in transactions.
+    pub in_transactions: u64,
+    /// Records of [`Topic::Risky`] that were acknowledged at an offset that another one had got before.
+    pub given_up: u64,
+    /// The last value of each of its keys, as the first replica has shown it in peace.
+    outcomes: BTreeMap<Place, BTreeMap<u64, Option<u64>>>,
     pub read: u64,
 }
 
@@ -43,11 +55,16 @@ impl Known {
     /// S1, S6: an offset that was acknowledged or shown never has another record.
     pub(super) fn is_at(&mut self, place: Place, offset: i64, record: Record) {
         let known = *self.records.entry(place).or_default().entry(offset).or_insert(record);
+        if place.0 == Topic::Risky {
+            return self.given_up += u64::from(known != record);
+        }
         assert_eq!(known, record, "{place:?} has had two records at {offset}");
     }
 
+    /// Up to where the log is promised to reach.
     pub(super) fn end(&self, place: Place) -> i64 {
-        self.records.get(&place).and_then(BTreeMap::last_key_value).map_or(0, |(offset, _)| offset + 1)
+        let records = self.records.get(&place).filter(|_| place.0 != Topic::Risky);
+        records.and_then(BTreeMap::last_key_value).map_or(0, |(offset, _)| offset + 1)
     }
 
     /// S7: what a leader of that epoch has to show at least.
@@ -56,28 +73,34 @@ impl Known {
     }
 
     pub(super) fn end_shown(&mut self, place: Place, epoch: i32, least: i64, end: i64) {
-        assert!(end >= least, "{place:?} shows the end {end} in epoch {epoch}, and has shown {least}");
+        assert!(
+            end >= least || place.0 == Topic::Risky,
+            "{place:?} shows the end {end} in epoch {epoch}, and has shown {least}"
+        );
         let known = self.ends.entry(place).or_default().entry(epoch).or_default();
         *known = end.max(*known);
     }
 
     /// S4: judges all that a replica has, in peace.
     pub(super) fn judge(&mut self, place: Place, replica: i32, start: i64, found: &[(i64, Record)]) {
+        let what = format!("{place:?} on broker {replica}");
+        if place.0 == Topic::Risky {
+            let last = last_values(found.iter().map(|(_, record)| record));
+            return assert_eq!(*self.outcomes.entry(place).or_insert_with(|| last.clone()), last, "{what}");
+        }
         found.iter().for_each(|(offset, record)| self.is_at(place, *offset, *record));
         let known = self.records.entry(place).or_default();
-        let what = format!("{place:?} on broker {replica}");
         assert!(
             start >= self.starts.get(&place).copied().unwrap_or(0),
             "{what} has deleted records again, from {start}"
         );
         assert!(start == 0 || place.0 == Topic::Short, "{what} begins at {start}");
         if place.0 == Topic::Keyed {
-            let last = |all: &mut dyn Iterator<Item = &Record>| {
-                let mut last: BTreeMap<_, _> = all.copied().collect();
-                last.retain(|_, value| value.is_some());
-                last
-            };
-            return assert_eq!(last(&mut found.iter().map(|(_, record)| record)), last(&mut known.values()), "{what}");
+            return assert_eq!(
+                last_values(found.iter().map(|(_, record)| record)),
+                last_values(known.values()),
+                "{what}"
+            );
         }
         let lost = known.range(start..).find(|(offset, _)| found.binary_search_by_key(*offset, |(at, _)| *at).is_err());
         assert_eq!(lost, None, "{what} has lost a record");
@@ -89,4 +112,11 @@ impl Known {
             }
         }
     }
+}
+
+/// Of the keys that are not deleted.
+fn last_values<'a>(records: impl Iterator<Item = &'a Record>) -> BTreeMap<u64, Option<u64>> {
+    let mut last: BTreeMap<_, _> = records.copied().collect();
+    last.retain(|_, value| value.is_some());
+    last
 }

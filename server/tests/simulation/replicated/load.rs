@@ -25,14 +25,17 @@ use engine::protocol::messages::list_offsets::{
 };
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
 use engine::protocol::{ErrorCode, Records};
-use engine::record::{BatchBuilder, Scratch, batches};
+use engine::record::{BatchBuilder, BatchView, Scratch, batches};
 
 use super::known::{Known, Place, Record, Topic};
 use super::router::Router;
-use super::{atomic, ms};
+use super::sharing::{self, Given};
+use super::{atomic, ms, voters};
 use crate::chance::Chance;
 use crate::clients::error;
 use crate::connection::Lost;
+use crate::shared::{Load, Shared};
+use crate::{classic, reconciling};
 
 /// Partitions of each topic.
 pub(super) const PARTITIONS: i32 = 2;
@@ -48,7 +51,14 @@ pub(super) struct Clients {
     pub factors: (u64, u64),
     min_insync: u64,
     pause_ms: u64,
+    /// Whether a disk may be lost, or an older one come back.
+    pub loses_disks: bool,
+    changes_voters: bool,
+    pub voter_changes: Cell<u64>,
     pub known: RefCell<Known>,
+    pub given: RefCell<Given>,
+    /// What members of groups share.
+    pub members: Rc<Shared>,
     pub stopping: Cell<bool>,
     pub running: Cell<usize>,
 }
@@ -63,12 +73,17 @@ impl Clients {
     ) -> Rc<Clients> {
         Rc::new(Clients {
             seed,
+            members: Shared::new(seed, Load::default(), addresses.clone()),
             addresses,
             topics: topics.to_vec(),
             factors,
             min_insync: chance.between(1, 2),
             pause_ms: *chance.pick(&[100, 400]),
+            loses_disks: factors.0 > 1 && chance.one_in(2),
+            changes_voters: !chance.one_in(3),
+            voter_changes: Cell::new(0),
             known: RefCell::default(),
+            given: RefCell::default(),
             stopping: Cell::new(false),
             running: Cell::new(0),
         })
@@ -91,16 +106,31 @@ impl Clients {
             }
         }
         self.run(&io, administrate);
+        if self.changes_voters {
+            self.run(&io, voters::change);
+        }
         for place in self.places().into_iter().filter(|place| place.0 != Topic::Atomic) {
             let producers = if place.0 == Topic::Kept { 2 } else { 1 };
             (0..producers)
                 .for_each(|number| self.run(&io, move |clients, router| produce(clients, router, place, number)));
-            self.run(&io, move |clients, router| consume(clients, router, place));
+            if !self.topics.contains(&Topic::Atomic) {
+                self.run(&io, move |clients, router| consume(clients, router, place));
+            }
         }
         if self.topics.contains(&Topic::Atomic) {
             (0..2).for_each(|number| self.run(&io, move |clients, router| atomic::transact(clients, router, number)));
             self.run(&io, atomic::commit_offsets);
+            self.run(&io, start_members);
         }
+    }
+
+    pub(super) fn stop(&self) {
+        self.stopping.set(true);
+        self.members.stopping.set(true);
+    }
+
+    pub(super) fn have_stopped(&self) -> bool {
+        self.running.get() + self.members.running.get() == 0
     }
 
     fn run<F: Future<Output = ()> + 'static>(self: &Rc<Clients>, io: &Io, make: impl FnOnce(Rc<Clients>, Router) -> F) {
@@ -121,10 +151,16 @@ impl Clients {
             "keyed" => {
                 &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "200")]
             }
+            "risky" => &[
+                ("cleanup.policy", "compact"),
+                ("min.cleanable.dirty.ratio", "0.01"),
+                ("delete.retention.ms", "200"),
+                ("unclean.leader.election.enable", "true"),
+            ],
             "short" => &[("retention.bytes", "8000")],
             _ => &[],
         };
-        let min_insync = self.min_insync.to_string();
+        let min_insync = if name == "risky" { 1 } else { self.min_insync }.to_string();
         let all = [
             ("min.insync.replicas", &*min_insync),
             ("segment.ms", "500"),
@@ -147,6 +183,24 @@ impl Clients {
             .await?;
         let told = error(answer.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
         matches!(told, ErrorCode::None | ErrorCode::TopicAlreadyExists).then_some(()).ok_or(Lost)
+    }
+}
+
+async fn start_members(clients: Rc<Clients>, mut router: Router) {
+    let (io, members, place) = (router.io.clone(), &clients.members, (Topic::Kept, 0));
+    while router.of(place).is_err() || sharing::prepare(&mut router).await.is_err() {
+        router.back_off().await;
+    }
+    let (name, id) = (place.0.name().to_owned(), router.of(place).expect("it was just there").topic_id);
+    members.set_topic(Some(crate::clients::Topic { name, id, partitions: PARTITIONS }));
+    for number in 0..2 {
+        members.run(&io, classic::take_part(members.clone(), io.clone(), number));
+        members.run(&io, reconciling::take_part(members.clone(), io.clone(), number));
+    }
+    for number in 0..3 {
+        clients.run(&io, move |clients, router| {
+            sharing::take_part(clients, router, i32::from(number) % PARTITIONS, number)
+        });
     }
 }
 
@@ -188,10 +242,12 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
         while unanswered.len() < in_flight && !clients.stopping.get() {
             let (count, chance) = (router.chance.between(1, 12), &mut router.chance);
             let mut record = |n| {
-                (chance.below(40), Some((number << 32) + n).filter(|_| place.0 != Topic::Keyed || !chance.one_in(3)))
+                (chance.below(40), Some((number << 32) + n).filter(|_| !place.0.is_compacted() || !chance.one_in(3)))
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
-            let batch = batch_of(&router.io, &records, (id, 0, sequence as i32), false);
+            // After an unclean election its sequence would have a gap.
+            let producer = if place.0 == Topic::Risky { (-1, -1, -1) } else { (id, 0, sequence as i32) };
+            let batch = batch_of(&router.io, &records, producer, false);
             unanswered.push_back((records, batch));
             sequence += count;
         }
@@ -217,7 +273,7 @@ async fn send(
             return Err(Lost);
         }
         let (records, mut known) = (unanswered.pop_front().expect("it was sent").0, clients.known.borrow_mut());
-        known.acknowledged += records.len() as u64;
+        known.acknowledged += if place.0 == Topic::Risky { 0 } else { records.len() as u64 };
         (told.base_offset..).zip(records).for_each(|(offset, record)| known.is_at(place, offset, record));
     }
     Ok(())
@@ -261,7 +317,9 @@ async fn fetch(
         }
         ErrorCode::None => clients.known.borrow_mut().end_shown(place, shown.epoch, least, told.high_watermark),
         // A leader that does not know yet that it is replaced may lack what its successor has shown.
-        ErrorCode::OffsetOutOfRange if place.0 == Topic::Short || offset > least => return Ok(None),
+        ErrorCode::OffsetOutOfRange if matches!(place.0, Topic::Short | Topic::Risky) || offset > least => {
+            return Ok(None);
+        }
         other if other.retriable() && other != ErrorCode::CorruptMessage => return Err(Lost),
         other => panic!("{place:?} answers {other:?} at {offset}"),
     }
@@ -269,11 +327,10 @@ async fn fetch(
     let mut aborted: BTreeSet<_> =
         told.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let bytes: Vec<u8> = told.records.iter().flat_map(Records::slices).flatten().copied().collect();
-    let (mut scratch, mut plain) = (Scratch::new(), Vec::new());
     for batch in batches(&bytes).map(|batch| batch.expect("a whole batch")) {
         assert!(batch.crc_ok() && batch.last_offset() < told.high_watermark, "{place:?} shows a wrong batch");
         assert!(
-            batch.base_offset() <= fetched.next || place.0 == Topic::Keyed,
+            batch.base_offset() <= fetched.next || place.0.is_compacted(),
             "{place:?} has a gap at {}",
             fetched.next
         );
@@ -283,18 +340,20 @@ async fn fetch(
             aborted.retain(|it| Some(*it) != open || !batch.attributes().is_control());
             continue;
         }
-        let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("a number"));
-        for record in
-            batch.records(&mut scratch, &mut plain, 1 << 20).expect("its records").map(|it| it.expect("a record"))
-        {
-            let at = batch.base_offset() + i64::from(record.offset_delta);
-            fetched
-                .records
-                .extend((at >= offset).then(|| (at, (number(record.key.expect("a key")), record.value.map(number)))));
-        }
+        fetched.records.extend(records_of(&batch).into_iter().filter(|(at, _)| *at >= offset));
     }
     clients.known.borrow_mut().read += fetched.records.len() as u64;
     Ok(Some(fetched))
+}
+
+/// With their offsets.
+pub(super) fn records_of(batch: &BatchView<'_>) -> Vec<(i64, Record)> {
+    let (mut scratch, mut plain) = (Scratch::new(), Vec::new());
+    let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("a number"));
+    let records =
+        batch.records(&mut scratch, &mut plain, 1 << 20).expect("its records").map(|it| it.expect("a record"));
+    let at = |delta| batch.base_offset() + i64::from(delta);
+    records.map(|it| (at(it.offset_delta), (number(it.key.expect("a key")), it.value.map(number)))).collect()
 }
 
 async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
@@ -321,7 +380,8 @@ async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
             }
             Ok(None) => {
                 router.back_off().await;
-                offset = start_of(&mut router, place).await.unwrap_or(offset).max(offset);
+                let start = start_of(&mut router, place).await.unwrap_or(offset);
+                offset = if place.0 == Topic::Risky { start } else { start.max(offset) };
             }
             Err(Lost) => router.back_off().await,
         }

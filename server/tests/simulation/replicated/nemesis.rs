@@ -17,6 +17,8 @@ pub(super) struct Nemesis<'a> {
     chance: Chance,
     /// Whether a disk was lost: a second one could be the majority of the quorum.
     has_lost_disk: bool,
+    /// The broker of whose disk there is a copy.
+    copied: Option<&'a Broker>,
     pub faults: u64,
     pub crashes: u64,
     pub starts: u64,
@@ -30,6 +32,7 @@ impl<'a> Nemesis<'a> {
             clients,
             chance,
             has_lost_disk: false,
+            copied: None,
             faults: 0,
             crashes: 0,
             starts: 0,
@@ -52,6 +55,12 @@ impl<'a> Nemesis<'a> {
         let (kind, soon) = (*self.chance.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.chance.below(30)));
         let name = match self.chance.below(16) {
             _ if !one.is_running() => "late starts",
+            0 | 1 if self.copied.is_none() && !self.has_lost_disk => {
+                world.crash(one.broker, CrashKind::PowerLoss);
+                one.copy_disk();
+                (self.copied, self.crashes) = (Some(one), self.crashes + 1);
+                "crashes of one"
+            }
             0..=4 => {
                 world.crash_after(one.broker, kind, soon);
                 self.crashes += 1;
@@ -86,13 +95,19 @@ impl<'a> Nemesis<'a> {
                 one.fill_disks(None, self.chance.below(100_000));
                 "full disks"
             }
-            _ if !self.has_lost_disk && self.clients.factors.0 > 1 && self.is_whole() && one.is_running() => {
+            _ if self.has_lost_disk || !self.clients.loses_disks || !self.becomes_whole() => return,
+            _ if let Some(copied) = self.copied.take() => {
+                world.crash(copied.broker, CrashKind::Kill);
+                copied.go_back_to_copy();
+                (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
+                "older disks"
+            }
+            _ => {
                 world.crash(one.broker, CrashKind::Kill);
                 one.lose_disk();
                 (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
                 "lost disks"
             }
-            _ => return,
         };
         *self.tally.entry(name).or_default() += 1;
         self.faults += 1;
@@ -119,12 +134,34 @@ impl<'a> Nemesis<'a> {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
             // Whatever else ends a process, a start would meet again.
             let is_of_disk = |why: &&String| {
-                why.contains("os error") || why.contains("disk") || why.contains("not cleanly") || why.contains("write")
+                why.contains("os error")
+                    || why.contains("disk")
+                    || why.contains("not cleanly")
+                    || why.contains("write")
+                    || why.contains("older copy")
             };
-            assert_eq!(broker.take_failures().iter().find(|why| !is_of_disk(why)), None);
+            let (id, failures) = (broker.node_id, broker.take_failures());
+            let files = || self.cluster.world.files(broker.broker);
+            assert_eq!(
+                failures.iter().find(|why| !is_of_disk(why)),
+                None,
+                "broker {id}, after {:?} {:?}",
+                self.tally,
+                files().iter().filter(|f| f.0.to_string_lossy().contains("@j")).collect::<Vec<_>>()
+            );
             broker.start(self.chance.between(1, 3) as usize, false);
             self.starts += 1;
         }
+    }
+
+    /// Whether that comes within some seconds without faults of its own.
+    fn becomes_whole(&mut self) -> bool {
+        self.mend();
+        (0..10).any(|_| {
+            self.start_all();
+            self.run_for(1_000);
+            self.cluster.brokers().iter().all(Broker::is_running) && self.is_whole()
+        })
     }
 
     fn is_whole(&self) -> bool {
@@ -149,14 +186,14 @@ impl<'a> Nemesis<'a> {
     /// Until the clients have all answers, and all replicas are in sync.
     pub(super) fn peace(&mut self) {
         self.calm_down();
-        self.clients.stopping.set(true);
+        self.clients.stop();
         if self.crashes == 0 {
             self.cluster.world.crash_after(self.cluster.broker, CrashKind::Kill, ms(1));
             self.crashes += 1;
         }
         // What has struck before may end a process some seconds later.
         let (began, mut calm) = (self.cluster.world.now(), 0);
-        while calm < 6 || self.clients.running.get() > 0 || !self.is_whole() {
+        while calm < 6 || !self.clients.have_stopped() || !self.is_whole() {
             assert!(self.cluster.world.now().since(began) < ms(120_000), "peace does not come: {}", self.state());
             calm = if self.cluster.brokers().iter().all(Broker::is_running) { calm + 1 } else { 0 };
             self.mend();

@@ -24,18 +24,20 @@ pub(super) struct Shown {
     pub isr: Vec<i32>,
 }
 
-pub(super) struct Router {
+pub(crate) struct Router {
     pub io: Io,
     pub chance: Chance,
     addresses: Vec<SocketAddr>,
     connections: BTreeMap<i32, Connection>,
     /// It may be old: a client believes whom it happens to ask.
-    pub shown: BTreeMap<(String, i32), Shown>,
+    pub(super) shown: BTreeMap<(String, i32), Shown>,
+    /// Whom it takes for the coordinator of its group.
+    coordinator: Option<i32>,
 }
 
 impl Router {
-    pub(super) fn new(io: Io, addresses: Vec<SocketAddr>, chance: Chance) -> Router {
-        Router { io, chance, addresses, connections: BTreeMap::new(), shown: BTreeMap::new() }
+    pub(crate) fn new(io: Io, addresses: Vec<SocketAddr>, chance: Chance) -> Router {
+        Router { io, chance, addresses, connections: BTreeMap::new(), shown: BTreeMap::new(), coordinator: None }
     }
 
     pub(super) fn any(&mut self) -> i32 {
@@ -118,6 +120,22 @@ impl Router {
     /// Whether all replicas are in sync; so no reassignment is under way.
     pub(super) fn is_whole(&self) -> bool {
         !self.shown.is_empty() && self.shown.values().all(|it| it.leader > 0 && it.isr.len() == it.replicas.len())
+    }
+
+    /// Asks the coordinator of a group. It reads no errors, and so looks for that now and then.
+    pub(crate) async fn ask_coordinator<'a, R: Request<'a>>(
+        &mut self,
+        group: &str,
+        request: &R,
+        version: i16,
+    ) -> Result<Answer, Lost> {
+        let coordinator = match self.coordinator.take().filter(|_| !self.chance.one_in(8)) {
+            Some(known) => known,
+            None => self.coordinator(0, group).await?,
+        };
+        let mut answers = self.ask_all(coordinator, std::slice::from_ref(request), version).await?;
+        self.coordinator = Some(coordinator);
+        Ok(answers.remove(0))
     }
 
     /// Of a group (0) or a transactional id (1).

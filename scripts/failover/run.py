@@ -1,11 +1,12 @@
-"""Failover as a producer with librdkafka's default settings sees it. Run through failover.sh.
+"""Failover as clients with their default settings see it: librdkafka's producer, and Clients.java. Run through failover.sh.
 
 Every partition of one topic (three replicas, min.insync.replicas=2) is sent a record twenty times a second. When the cluster has been
 whole for a while, a node is killed, or paused for longer than its lease; every third is the active controller. For each partition
-that it led the time counts from the signal to the first acknowledgement of a record that was sent after it.
+that it led the time counts from the signal to the first acknowledgement of a record that was sent after it. Groups
+and transactions count with the slowest of each fault; before the first, --commits offsets are committed.
 
 Nothing tells a client that its broker stands still: by default it waits for it for a minute. For pauses give it less patience,
---set socket.timeout.ms=500 --set request.timeout.ms=500. The partitions of others show what the cluster itself takes.
+--set socket.timeout.ms=500 --set request.timeout.ms=500; Java's clients keep theirs, and are only watched for errors. The partitions of others show what the cluster itself takes.
 """
 
 import argparse
@@ -21,14 +22,16 @@ import time
 from confluent_kafka import ElectionType, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+HERE = os.path.dirname(os.path.abspath(__file__))
 TOPIC, PARTITIONS, INTERVAL = "failover", 240, 0.05
+GROUPS = 6
 LEASE = 2.0
 PAUSE = LEASE + 4
 PATIENCE = 60
 
 
 def cluster(*words):
-    script = os.path.join(os.path.dirname(os.path.abspath(__file__)), "cluster.sh")
+    script = os.path.join(HERE, "..", "cluster.sh")
     return subprocess.run([script, *map(str, words)], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
@@ -57,6 +60,30 @@ class Load(threading.Thread):
             firsts.setdefault(message.partition(), time.monotonic() - since)
 
 
+class Java(threading.Thread):
+    def __init__(self, bootstrap, commits):
+        super().__init__(daemon=True)
+        java = ["java", "-XX:+UseSerialGC", "-Xmx512m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", os.environ["KAFKA_LIBS"] + "/*"]
+        arguments = [os.path.join(HERE, "Clients.java"), bootstrap, TOPIC, PARTITIONS, GROUPS, commits]
+        self.process = subprocess.Popen([*java, *map(str, arguments)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.errors, self.firsts = [], {}
+        if (said := self.process.stdout.readline()) != "ready\n":
+            sys.exit(f"failover: Clients.java has not begun: {said}")
+
+    def watch(self, since):
+        self.firsts = {}
+        print(int(since * 1e9), file=self.process.stdin, flush=True)
+
+    def run(self):
+        for line in self.process.stdout:
+            kind, number, rest = line.strip().split(" ", 2)
+            if kind == "error":
+                print(line, end="", file=sys.stderr)
+                self.errors.append(rest)
+            else:
+                self.firsts[kind, int(number)] = round(float(rest), 3)
+
+
 def wait_for(what, has_come):
     deadline = time.monotonic() + PATIENCE
     while not (result := has_come()):
@@ -73,7 +100,7 @@ def whole(bootstrap):
     return status if is_whole and all(node["state"] == "up" for node in status["nodes"]) else None
 
 
-def strike(kind, of_controller, bootstrap, admin, load, calm):
+def strike(kind, of_controller, bootstrap, admin, load, java, calm):
     admin.elect_leaders(ElectionType.PREFERRED).result()
     time.sleep(calm)
     status = wait_for("a whole cluster", lambda: whole(bootstrap))
@@ -82,10 +109,12 @@ def strike(kind, of_controller, bootstrap, admin, load, calm):
     led, pid, firsts = [number for number, it in partitions.items() if it.leader == victim], int(cluster("pid", victim)), {}
     os.kill(pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     load.watch = (time.monotonic(), firsts)
+    java.watch(load.watch[0])
     if kind == "pause":
         time.sleep(PAUSE)
         os.kill(pid, signal.SIGCONT)
     wait_for("an acknowledgement of each partition", lambda: len(firsts) == PARTITIONS)
+    wait_for("an answer to each of Java's clients", lambda: len(java.firsts) == PARTITIONS + 2 * GROUPS)
     back = time.monotonic()
     if kind == "kill":
         cluster("kill", victim)
@@ -95,6 +124,8 @@ def strike(kind, of_controller, bootstrap, admin, load, calm):
         "kind": kind,
         "of_controller": of_controller,
         "led": sorted(round(firsts[number], 3) for number in led),
+        "led_java": sorted(java.firsts["produce", number] for number in led),
+        **{f"{kind}s": sorted(java.firsts[kind, number] for number in range(GROUPS)) for kind in ("group", "transaction")},
         "others_worst": round(max(first for number, first in firsts.items() if number not in led), 3),
         "whole_again": round(time.monotonic() - back, 3),
     }
@@ -117,31 +148,38 @@ def main():
     parser.add_argument("--kills", type=int, default=9)
     parser.add_argument("--pauses", type=int, default=3)
     parser.add_argument("--calm", type=float, default=10, help="seconds for which all is whole before each")
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="of the producer")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="of librdkafka's producer")
+    parser.add_argument("--commits", type=int, default=4_000_000)
     parser.add_argument("--out", help="file for every figure, a JSON object for each fault")
     options = parser.parse_args()
     bootstrap = cluster("bootstrap")
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
     admin.create_topics([NewTopic(TOPIC, PARTITIONS, 3, config={"min.insync.replicas": "2"})])[TOPIC].result()
     load, faults = Load(bootstrap, dict(setting.split("=", 1) for setting in options.set)), []
+    java = Java(bootstrap, options.commits)
+    java.start()
     load.start()
     with open(options.out or os.devnull, "w") as out:
         for number, kind in enumerate(["kill"] * options.kills + ["pause"] * options.pauses):
-            faults.append(strike(kind, number % 3 == 2, bootstrap, admin, load, options.calm))
+            faults.append(strike(kind, number % 3 == 2, bootstrap, admin, load, java, options.calm))
             print(json.dumps(faults[-1]), file=out, flush=True)
     kills, pauses = ([fault for fault in faults if fault["kind"] == kind] for kind in ("kill", "pause"))
-    led = lambda faults: [first for fault in faults for first in fault["led"]]
+    led = lambda faults, whose="led": [first for fault in faults for first in fault[whose]]
     verdicts = [
         judge("kill -9", led(kills), {50: 0.5, 99: 1.5}),
         judge("kill -9 of the controller", led(fault for fault in kills if fault["of_controller"]), {50: 0.7, 99: None}),
+        judge("kill -9, Java", led(kills, "led_java"), {50: 0.5, 99: 1.5}),
+        judge("kill -9, the slowest group", [fault["groups"][-1] for fault in kills], {50: None, 99: 2.5}),
+        judge("kill -9, the slowest transaction", [fault["transactions"][-1] for fault in kills], {50: None, 99: 2.5}),
         judge("SIGSTOP", led(pauses), {50: None, 99: LEASE + 1}),
         judge("SIGSTOP, the slowest partition that another led", [fault["others_worst"] for fault in pauses], {50: None, 100: None}),
         judge("whole again", [fault["whole_again"] for fault in faults], {50: None, 100: 5}),
     ]
-    print(f"{load.acknowledged} records acknowledged, {len(load.errors)} errors reached the application {sorted(set(load.errors))}")
+    errors = load.errors + java.errors
+    print(f"{load.acknowledged} records acknowledged to librdkafka, {len(errors)} errors reached an application {sorted(set(errors))}")
     sys.stdout.flush()
     # The client would wait for its last records.
-    os._exit(0 if all(verdicts) and not load.errors else 1)
+    os._exit(0 if all(verdicts) and not errors else 1)
 
 
 main()

@@ -1,0 +1,53 @@
+//! An operator who changes the voters of the quorum, whatever else goes on.
+
+use std::rc::Rc;
+
+use corelog::handlers::quorum::METADATA_TOPIC;
+use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
+use engine::protocol::messages::describe_quorum::{
+    DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
+};
+use engine::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+
+use super::load::Clients;
+use super::ms;
+use super::router::Router;
+use crate::connection::Lost;
+
+/// Gives nodes a vote, also in the place of a disk that was lost. Unless disks may be lost, it takes votes away too, down to one.
+pub(super) async fn change(clients: Rc<Clients>, mut router: Router) {
+    while !clients.stopping.get() {
+        router.io.sleep(ms(router.chance.below(4_000))).await;
+        let told = change_one(&mut router, !clients.loses_disks).await.ok();
+        tracing::debug!(?told, "a change of voters");
+        if told == Some(0) {
+            clients.voter_changes.update(|changes| changes + 1);
+        }
+    }
+}
+
+/// Gives the error's code.
+async fn change_one(router: &mut Router, takes_votes: bool) -> Result<i16, Lost> {
+    let topics =
+        vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions: vec![RequestPartitionData::default()] }];
+    let answer = router.ask_any(DescribeQuorumRequest { topics }, 2).await?;
+    let response: DescribeQuorumResponse<'_> = answer.message();
+    let quorum = &response.topics.first().ok_or(Lost)?.partitions[0];
+    let id = router.any();
+    let of_node = |all: &[ReplicaState]| {
+        let states = all.iter().filter(|it| it.replica_id == id);
+        states.max_by_key(|it| it.last_fetch_timestamp).map(|it| it.replica_directory_id)
+    };
+    match (of_node(&quorum.current_voters), of_node(&quorum.observers)) {
+        (Some(voter_directory_id), other) if takes_votes || other.is_some() => {
+            let request = RemoveRaftVoterRequest { cluster_id: None, voter_id: id, voter_directory_id };
+            Ok(router.ask_any(request, 0).await?.message::<RemoveRaftVoterResponse<'_>>().error_code)
+        }
+        (None, Some(voter_directory_id)) => {
+            let request =
+                AddRaftVoterRequest { cluster_id: None, voter_id: id, voter_directory_id, ..Default::default() };
+            Ok(router.ask_any(request, 0).await?.message::<AddRaftVoterResponse<'_>>().error_code)
+        }
+        _ => Err(Lost),
+    }
+}

@@ -74,7 +74,7 @@ pub enum ShareAction {
     Initialize {
         /// Its epoch.
         state_epoch: i32,
-        /// Where it starts, −1 if its leader shall choose.
+        /// Where it starts; −1 if its leader shall choose, which leaves one alone that is begun already.
         start_offset: i64,
     },
     /// Read it for a leader of this epoch.
@@ -268,6 +268,10 @@ impl ShareCoordinator {
             return Err(FENCED_STATE);
         }
         check_exists(context, key)?;
+        // A group that has not heard the answer asks again, and either may come last: members may have read by then.
+        if known.is_some() && start_offset == i64::from(UNKNOWN) {
+            return Ok(());
+        }
         let now_ms = context.wall_clock_ms;
         let state = ShareState {
             snapshot_epoch: known.map_or(0, |known| known.snapshot_epoch + 1),

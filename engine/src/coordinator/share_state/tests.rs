@@ -116,6 +116,18 @@ impl Bench {
 }
 
 #[test]
+fn a_state_that_is_begun_once_more_keeps_what_members_have_done() {
+    let mut bench = Bench::new(3);
+    assert_eq!((bench.initialize(1, -1), bench.write(0, 5, 7, 8)), (Ok(()), Ok(())));
+    let before = bench.read(0);
+    for state_epoch in [1, 2] {
+        assert_eq!((bench.initialize(state_epoch, -1), bench.read(0)), (Ok(()), before.clone()));
+    }
+    assert_eq!(bench.initialize(2, 0), Ok(()));
+    assert_eq!(bench.read(0), Ok(ShareRead { state_epoch: 2, start_offset: 0, batches: vec![] }));
+}
+
+#[test]
 fn states_are_begun_changed_and_read_and_survive_restarts() {
     let mut bench = Bench::new(3);
     assert_eq!(bench.read(0), Err(ErrorCode::InvalidRequest));

@@ -1,40 +1,52 @@
 //! Looking up host names, which blocks, and so is done on a thread of its own.
+//!
+//! A name server that is silent keeps a look-up for long. So all who want one name share one, and none keeps other names waiting.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crate::io::Io;
 
-/// So many look-ups may be under way in the process: a name server that is silent keeps each for long.
-const MOST_LOOK_UPS: usize = 32;
+/// So many names may be looked up at once in the process.
+const MOST_LOOK_UPS: usize = 256;
 const PAUSE: Duration = Duration::from_millis(2);
 
-static UNDER_WAY: AtomicUsize = AtomicUsize::new(0);
+type Answer = Arc<OnceLock<io::Result<Vec<SocketAddr>>>>;
 
-/// Counts as a look-up while it lives.
-struct Counted;
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        UNDER_WAY.fetch_sub(1, Ordering::Relaxed);
-    }
+fn under_way() -> MutexGuard<'static, BTreeMap<String, Answer>> {
+    static UNDER_WAY: Mutex<BTreeMap<String, Answer>> = Mutex::new(BTreeMap::new());
+    UNDER_WAY.lock().expect("no holder of the lock panics")
 }
 
 /// See [`Io::resolve`].
 pub(in crate::io) async fn resolve(io: &Io, address: &str) -> io::Result<Vec<SocketAddr>> {
-    let (others, counted) = (UNDER_WAY.fetch_add(1, Ordering::Relaxed), Counted);
-    if others >= MOST_LOOK_UPS {
+    let answer = look_up(address)?;
+    loop {
+        match answer.get() {
+            Some(Ok(addresses)) => return Ok(addresses.clone()),
+            Some(Err(error)) => return Err(io::Error::new(error.kind(), error.to_string())),
+            None => io.sleep(PAUSE).await,
+        }
+    }
+}
+
+fn look_up(address: &str) -> io::Result<Answer> {
+    let mut all = under_way();
+    if let Some(answer) = all.get(address) {
+        return Ok(answer.clone());
+    }
+    if all.len() >= MOST_LOOK_UPS {
         return Err(io::ErrorKind::ResourceBusy.into());
     }
-    let address = address.to_owned();
-    let thread = std::thread::Builder::new().name("names".to_owned()).spawn(move || {
-        let _counted = counted;
-        address.to_socket_addrs().map(Iterator::collect)
+    let answer = Answer::default();
+    let (name, of_thread) = (address.to_owned(), answer.clone());
+    std::thread::Builder::new().name("names".to_owned()).spawn(move || {
+        of_thread.get_or_init(|| name.to_socket_addrs().map(Iterator::collect));
+        under_way().remove(&name);
     })?;
-    while !thread.is_finished() {
-        io.sleep(PAUSE).await;
-    }
-    thread.join().expect("a look-up does not panic")
+    all.insert(address.to_owned(), answer.clone());
+    Ok(answer)
 }

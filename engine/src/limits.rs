@@ -159,6 +159,11 @@ pub const fn log_descriptors(descriptors: usize) -> usize {
     descriptors / 2
 }
 
+/// Connections to a node's port for other nodes that have not shown yet whose they are, where the process may have so many descriptors.
+pub fn most_strangers(descriptors: usize) -> usize {
+    (descriptors / 64).clamp(4, 64)
+}
+
 /// Of the log's descriptors those that are no core's share: the metadata log's, and while it starts those of the journal
 /// that is being read.
 pub const METADATA_DESCRIPTORS: usize = 16;

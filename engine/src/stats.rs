@@ -259,6 +259,8 @@ pub struct ReplicationStats {
     pub offline: Gauge,
     /// Brokers of the cluster that are fenced.
     pub fenced_brokers: Gauge,
+    /// Those that were heard after their ports had refused connections.
+    pub refusing_brokers: Gauge,
     /// The offset of the metadata that clients see.
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.

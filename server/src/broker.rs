@@ -15,7 +15,7 @@ use engine::accounts::most_connections;
 use engine::fetching::FetchSessions;
 use engine::io::Io;
 use engine::io::local::Bell;
-use engine::limits::{CONNECTIONS_PER_CORE, OWN_DESCRIPTORS, log_descriptors};
+use engine::limits::{CONNECTIONS_PER_CORE, OWN_DESCRIPTORS, log_descriptors, most_strangers};
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
@@ -182,7 +182,13 @@ impl Broker {
         let cores = self.core.shards() + 1;
         let of_core = most_connections(self.config.node.core_memory_bytes());
         let most = most.min(self.config.node.serving_cores() * of_core.min(CONNECTIONS_PER_CORE));
-        most.min(self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores)))
+        // Each shard has two connections to each broker, and so has the metadata core.
+        let of_nodes = |all| {
+            if self.config.node.cluster.is_some() { most_strangers(all) + 2 * cores * image.brokers.len() } else { 0 }
+        };
+        most.min(
+            self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores, of_nodes(all))),
+        )
     }
 
     /// Where clients reach the broker of that id, if it counts as alive.
@@ -211,10 +217,10 @@ impl Broker {
     }
 }
 
-/// Descriptors for connections, of all that the process has: what its cores and the log leave. A broker with too few for
+/// Descriptors for connections, of all that the process has: what its cores, the log and other nodes leave. A broker with too few for
 /// all of them still serves some.
-fn connection_descriptors(all: usize, cores: usize) -> usize {
-    let others = log_descriptors(all) + OWN_DESCRIPTORS * (1 + cores);
+fn connection_descriptors(all: usize, cores: usize, of_nodes: usize) -> usize {
+    let others = log_descriptors(all) + OWN_DESCRIPTORS * (1 + cores) + of_nodes;
     all.saturating_sub(others).max(limits::LEAST_CONNECTIONS)
 }
 
@@ -224,8 +230,8 @@ mod tests {
 
     #[test]
     fn connections_leave_descriptors_to_the_log_and_the_cores() {
-        assert_eq!(connection_descriptors(1024, 3), 512 - 64);
-        assert_eq!(connection_descriptors(64, 3), limits::LEAST_CONNECTIONS);
-        assert!(connection_descriptors(1 << 20, 65) > 500_000);
+        assert_eq!(connection_descriptors(1024, 3, 34), 512 - 64 - 34);
+        assert_eq!(connection_descriptors(64, 3, 0), limits::LEAST_CONNECTIONS);
+        assert!(connection_descriptors(1 << 20, 65, 0) > 500_000);
     }
 }

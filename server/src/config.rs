@@ -114,7 +114,8 @@ pub struct Serve {
     /// Journal on disk for all cores together, such as 2GiB [default: 256MiB for each core]
     #[arg(long, value_name = "SIZE")]
     journal: Option<String>,
-    /// Disk to use, such as 800GiB, or 90% of its filesystem: the oldest records go before it is reached [default: all]
+    /// Disk to use, such as 800GiB, or 90% of its filesystem: the oldest records go before it is reached, in a
+    /// cluster also from the other replicas [default: all]
     #[arg(long, value_name = "SIZE|PERCENT%")]
     max_disk: Option<String>,
     /// Batches of at least this size, such as 64KiB, are written to their segment alone and not to the journal as well;
@@ -140,6 +141,9 @@ pub struct Serve {
     /// disk although the old one was the last to have all records of a partition
     #[arg(long)]
     accept_loss: bool,
+    /// Whether a node of a cluster waits for its own names to be known.
+    #[arg(skip)]
+    waits_for_names: bool,
 }
 
 /// Everything that a broker is told at its start.
@@ -195,6 +199,9 @@ pub struct MetricsAddress {
 const DEFAULT_METRICS: &str = "127.0.0.1:9644";
 const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
+
+/// Between two look-ups of a name to listen on.
+const NAME_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The largest configuration file that is read, in bytes.
 const LARGEST_FILE: u64 = 1 << 20;
@@ -253,7 +260,7 @@ impl Serve {
     /// A sentence that says what is wrong and what would be right.
     pub fn read(self) -> Result<Settings, String> {
         let text = self.config.as_deref().map(read_file).transpose()?;
-        self.settings(text.as_deref())
+        Serve { waits_for_names: true, ..self }.settings(text.as_deref())
     }
 
     /// What the flags say over what `file` says.
@@ -270,13 +277,13 @@ impl Serve {
             broker_configs.insert(key.trim().to_owned(), value.trim().to_owned());
         }
         self.take_kafkas_names(&mut broker_configs)?;
-        let listen = resolve(self.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
+        let listen = self.resolve(self.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
         self.check_exposure(listen)?;
         if let Some(rack) = self.rack.take() {
             broker_configs.insert("broker.rack".to_owned(), rack);
         }
         let advertise = advertised("--advertise", self.advertise.as_deref(), listen)?;
-        let controller_listen = self.controller_listen.as_deref().map(resolve).transpose()?;
+        let controller_listen = self.controller_listen.as_deref().map(|address| self.resolve(address)).transpose()?;
         let (cluster, is_broker) = self.cluster(listen, &advertise, controller_listen)?;
         let metrics = match self.metrics.as_deref() {
             Some("off") => None,
@@ -316,6 +323,18 @@ impl Serve {
         })
     }
 
+    /// A container's name may be known only once its process runs.
+    fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
+        let waits = self.waits_for_names && self.controllers.is_some() && host_and_port(address).is_some();
+        loop {
+            match resolve(address) {
+                Err(_) if waits => tracing::warn!("the name in {address} is not known; this node waits until it is"),
+                resolved => return resolved,
+            }
+            std::thread::park_timeout(NAME_PAUSE);
+        }
+    }
+
     fn check_exposure(&self, listen: SocketAddr) -> Result<(), String> {
         if listen.ip().is_loopback() || self.insecure {
             return Ok(());
@@ -352,7 +371,7 @@ impl Serve {
                 "Node {node_id} is in --controllers; add controller to --roles, or give it another --node-id."
             ));
         }
-        let listen = resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
+        let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
             format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
         })?)?;
         self.check_exposure(listen)?;

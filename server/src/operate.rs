@@ -44,6 +44,8 @@ pub enum OfCluster {
     ReplaceDisk(Node),
     /// Make a stopped node blank again that has said in its log that its founding cannot succeed
     AbandonFounding(Stopped),
+    /// Say, before it is started, that one node's disk is an older copy (a snapshot, a backup): it gives up its vote and its seats
+    MarkRestored(Stopped),
 }
 
 /// What to do with a node's metadata log.
@@ -101,6 +103,14 @@ pub fn cluster(command: OfCluster) -> Result<(), String> {
             println!("This node is blank again. Start it as before: the listed nodes found the cluster anew.");
             Ok(())
         }),
+        OfCluster::MarkRestored(node) => on_own_core(async move |io| {
+            let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
+            let id = rescue::mark_restored(&io, &directory).await.map_err(|error| error.to_string())?;
+            println!(
+                "Start node {id} as before: it catches up. If it is a controller, then run `corelog cluster replace-disk {id}`."
+            );
+            Ok(())
+        }),
     }
 }
 
@@ -118,7 +128,9 @@ fn add_controller(node: &Node, address: Option<&str>) -> Result<(), String> {
     if quorum.voter(id).is_some() {
         return Err(format!("Node {id} has a vote already; if it has a new disk, see `corelog cluster replace-disk`"));
     }
-    admin.add_voter(running(&quorum, id)?, address)?;
+    let hint =
+        if address.is_none() { " A node that is no broker needs --address, its --cluster-advertise" } else { "" };
+    admin.add_voter(running(&quorum, id)?, address).map_err(|why| format!("{why}{hint}"))?;
     tell_voters(&mut admin)
 }
 

@@ -16,7 +16,7 @@ use futures_lite::future;
 
 use crate::broker::{Broker, BrokerConfig, LISTENER, Shared};
 use crate::connection::{self, Connections};
-use crate::{limits, listener};
+use crate::{handlers, limits, listener};
 
 /// Why a node does not run, in a sentence that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +112,9 @@ async fn serve(
     broker.io().spawn(Class::Foreground, connection::make_room(broker.clone(), connections.clone()));
     broker.io().spawn(Class::Foreground, take_connections(broker.clone(), connections.clone()));
     broker.io().spawn(Class::Foreground, publish(broker.clone(), connections.clone()));
+    if config.node.cluster.is_some() && config.node.is_broker() {
+        broker.io().spawn(Class::Background, handlers::producer_ids::keep_ids_at_hand(broker.clone()));
+    }
     if !first {
         wait_for(&broker.core, &shared.stopping).await;
         close(&broker, &connections);

@@ -40,9 +40,16 @@ pub struct Doubts {
     /// Partitions of which the journal has lost some records, and with them which epochs wrote these. It gives up its seat to have them
     /// anew, unless that is the last one.
     pub holed: BTreeSet<PartitionId>,
+    /// What its disk says of [`Profile::age`](crate::metadata::brokers::Profile::age), if that can be read.
+    pub age: Option<u64>,
 }
 
 impl Doubts {
+    /// Whether the broker of that id has lived on since its disk was as it is.
+    pub fn is_older_copy(&self, image: &MetadataImage, id: i32) -> bool {
+        self.age.zip(image.profiles.get(&id)).is_some_and(|(age, profile)| age < profile.age)
+    }
+
     fn cost_seat(&self, id: PartitionId, is_last: bool) -> bool {
         let is_unknown = self.only_known.as_ref().is_some_and(|known| !known.contains(&id));
         is_unknown || self.unproved.contains(&id) || (self.holed.contains(&id) && !is_last)
@@ -85,20 +92,21 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         let why = format!("The process that was broker {id} before has not been taken out of all partitions yet.");
         return Err(Refusal::new(ErrorCode::DuplicateBrokerRegistration, why));
     }
-    let is_intact = registered.is_some_and(|known| registration.succeeds(known)) || planted!(BlankDiskStays);
+    let is_same = registered.is_some_and(|known| registration.succeeds(known));
+    let is_intact = (is_same && !registration.doubts.is_older_copy(image, id)) || planted!(BlankDiskStays);
     let mut last_seats = 0;
     let unseated = change_partitions(context, image, image.topics.values(), |partition, state, change| {
         let is_last = state.seats().count() == 1;
         let is_lost =
             state.seats().any(|seat| seat == id) && (!is_intact || registration.doubts.cost_seat(partition, is_last));
         last_seats += usize::from(is_lost && is_last);
-        is_lost.then(|| change().unseat(id))
+        is_lost.then(|| if is_last && !is_intact { change().unseat(id).put_last(id) } else { change().unseat(id) })
     });
     let unseated = unseated.await;
     if last_seats > 0 && !is_intact && !registration.is_disk_replaced {
         let why = format!(
             "Broker {id} has a blank or older data directory, and was the last one with all records of {last_seats} \
-             partition(s). Give it its own directory back, or start it with --accept-loss if this is lost."
+             partition(s). Give it its own directory back, or if this is lost start it with --accept-loss, and have other leaders elected uncleanly."
         );
         return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
     }
@@ -198,6 +206,11 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> Met
     for &(id, fence) in fences {
         let before = image.brokers[&id].standing;
         let outlived_refusal = before.outlived_refusal || (before.fence, fence) == (Some(Fence::Refused), None);
+        if outlived_refusal && !before.outlived_refusal {
+            tracing::warn!(
+                "broker {id} lives although its ports refused connections (a firewall?): until it restarts, its death takes a whole lease to notice"
+            );
+        }
         let record = MetadataRecord::BrokerStanding { id, standing: Standing { fence, outlived_refusal } };
         image.apply(&record).expect("the broker is registered");
         context.records.push(record);

@@ -10,6 +10,7 @@ use super::placement;
 use super::request::shown;
 use super::seats::Change;
 use crate::coordinator::Kind;
+use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal};
@@ -93,6 +94,14 @@ pub(super) async fn tend(context: &mut Context<'_>) {
         let allows_unclean = image.allows_unclean_election(topic, settings);
         let kind = Kind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
         let factor = kind.map_or(0, |kind| placement::internal_factor(image, settings, kind));
+        let has_three = |state: &PartitionState| state.replicas.len() >= 3 && !state.is_being_reassigned();
+        // As if it had been made with them.
+        if kind.is_some() && !topic.configs.contains_key(MIN_INSYNC_REPLICAS) && topic.partitions.iter().all(has_three)
+        {
+            let (name, value) = (MIN_INSYNC_REPLICAS.to_owned(), Some("2".to_owned()));
+            context.records.push(MetadataRecord::TopicConfig { topic_id: topic.id, name, value });
+            continue;
+        }
         if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
             continue;
         }

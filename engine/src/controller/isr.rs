@@ -47,7 +47,7 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         (change.leader_epoch < state.leader_epoch, ErrorCode::FencedLeaderEpoch),
         (change.leader != state.leader, ErrorCode::InvalidRequest),
         (change.partition_epoch < state.partition_epoch, ErrorCode::InvalidUpdateVersion),
-        (isr.len() != change.isr.len() || !isr.contains(&state.leader), ErrorCode::InvalidRequest),
+        (isr.len() != change.isr.len() || isr.is_empty(), ErrorCode::InvalidRequest),
         // R23: the leader may be dead, and this request old.
         (is_pending(image, state) && !planted!(AlterWhilePending), ErrorCode::OperationNotAttempted),
         (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
@@ -55,8 +55,13 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
     if let Some((_, error)) = refusals.into_iter().find(|(applies, _)| *applies) {
         return Err(error);
     }
-    let state = Change::of(image, state, image.min_insync_replicas(topic)).with_isr(isr).conclude();
-    Ok(state.expect("it has a new partition epoch"))
+    let next = Change::of(image, state, image.min_insync_replicas(topic));
+    let next = match change.successor() {
+        Some(member) if state.isr.contains(&member) && !image.is_fenced(member) => next.led_by(member),
+        Some(_) => return Err(ErrorCode::IneligibleReplica),
+        None => next.with_isr(isr),
+    };
+    Ok(next.conclude().expect("it has a new partition epoch"))
 }
 
 /// The records that belong into one entry with those of the context, which have made `after`: with a lower `min.insync.replicas`

@@ -51,6 +51,12 @@ impl<'a> Change<'a> {
         self
     }
 
+    /// An unclean election takes the first replica that it can: this one is to be the last.
+    pub(super) fn put_last(mut self, broker: i32) -> Change<'a> {
+        self.after.replicas.sort_by_key(|replica| *replica == broker);
+        self
+    }
+
     /// R9: the ISR that the leader has asked for.
     pub(super) fn with_isr(mut self, isr: Vec<i32>) -> Change<'a> {
         self.after.isr = isr;

@@ -50,12 +50,18 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
 struct Room {
     in_request: usize,
     in_memory: usize,
+    /// Whose memory that is.
+    of: String,
 }
 
 impl Room {
     fn new(context: &Context<'_>) -> Room {
         let in_memory = context.most_partitions.saturating_sub(context.image.partition_count);
-        Room { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory }
+        let of = match context.image.voters.is_empty() {
+            true => "The broker".to_owned(),
+            false => format!("The active controller, node {},", context.settings.node_id),
+        };
+        Room { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, of }
     }
 
     /// Takes room for so many of that topic.
@@ -68,7 +74,8 @@ impl Room {
         let in_memory = self.in_memory.saturating_sub(kept);
         if partitions > in_memory {
             return refused(format!(
-                "The broker has memory for {in_memory} more partitions: give it more with --memory."
+                "{} has memory for {in_memory} more partitions: give it more with --memory.",
+                self.of
             ));
         }
         self.in_request -= partitions;

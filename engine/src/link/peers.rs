@@ -18,15 +18,19 @@ use super::connection::{
 };
 use super::field::Field;
 use super::frame::Sender;
-use crate::io::{Class, Io, Listener, Stream};
+use crate::io::{Class, Instant, Io, Listener, Stream};
 
 /// What comes for a connection while so much waits for it is dropped.
 const QUEUED_BYTES: usize = 8 << 20;
-/// Connections that are read, of each node, and of those that have not shown that they are of the cluster. The oldest gives way.
+/// Connections that are read of each node. The oldest gives way.
 const CONNECTIONS_OF_PEER: usize = 2;
-const CONNECTIONS_OF_UNKNOWN: usize = 64;
 /// Between the two refusals that prove a death.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Between two looks whether a stranger has gone.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
+/// Between two warnings of a node of another cluster.
+const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 /// What the connections bring.
 pub enum Event<M> {
@@ -49,12 +53,14 @@ pub struct Peers<M> {
     /// By the number of their coming.
     accepted: RefCell<BTreeMap<u64, Rc<Accepted>>>,
     deliver: Box<dyn Fn(Event<M>)>,
+    next_warning: Cell<Instant>,
 }
 
 #[derive(Default)]
 struct Peer {
     /// None once it has left the book.
     addresses: RefCell<Vec<String>>,
+    is_reached: Cell<bool>,
     outbox: Outbox,
 }
 
@@ -66,11 +72,25 @@ struct Accepted {
 }
 
 impl<M: Field + 'static> Peers<M> {
-    /// Reads who connects to `listener`, for as long as the core lives.
-    pub fn start(io: &Io, own: Sender, listener: Listener, deliver: impl Fn(Event<M>) + 'static) -> Rc<Peers<M>> {
-        let (book, accepted) = Default::default();
-        let peers = Rc::new(Peers { io: io.clone(), own: Cell::new(own), book, accepted, deliver: Box::new(deliver) });
-        io.spawn(Class::Foreground, peers.clone().accept(listener));
+    /// Reads who connects to `listener`, for as long as the core lives. Of those that have not shown that they are of the cluster the
+    /// newest `most_strangers` are read.
+    pub fn start(
+        io: &Io,
+        own: Sender,
+        listener: Listener,
+        most_strangers: usize,
+        deliver: impl Fn(Event<M>) + 'static,
+    ) -> Rc<Peers<M>> {
+        let (book, accepted, next_warning) = Default::default();
+        let peers = Rc::new(Peers {
+            io: io.clone(),
+            own: Cell::new(own),
+            book,
+            accepted,
+            deliver: Box::new(deliver),
+            next_warning,
+        });
+        io.spawn(Class::Foreground, peers.clone().accept(listener, most_strangers));
         peers
     }
 
@@ -99,12 +119,13 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// Sends a message to a node, also to the own one. One that is not in the book gets it by a connection that it has opened.
+    /// Sends a message to a node, also to the own one. One that is not reached where the book says gets it by a connection that it
+    /// has opened: it may have another address now.
     pub fn send(&self, to: i32, message: M) {
         if to == self.own().node_id {
             return (self.deliver)(Event::Message(self.own(), message, 0));
         }
-        if let Some(peer) = self.book.borrow().get(&to) {
+        if let Some(peer) = self.book.borrow().get(&to).filter(|peer| peer.is_reached.get()) {
             return self.queue(&peer.outbox, &message);
         }
         let accepted = self.accepted.borrow();
@@ -123,7 +144,15 @@ impl<M: Field + 'static> Peers<M> {
         }
         let accepted = self.accepted.borrow();
         let is_its = |it: &&Rc<Accepted>| it.from.get().is_some_and(|from| from.incarnation == to.incarnation);
-        accepted.values().rev().find(is_its).into_iter().for_each(|it| self.queue(&it.outbox, &message));
+        // Who is not of the cluster is told one thing at a time.
+        let may_be_told = |it: &&Rc<Accepted>| self.node_of(it).is_some() || it.outbox.bytes() == 0;
+        accepted
+            .values()
+            .rev()
+            .find(is_its)
+            .filter(may_be_told)
+            .into_iter()
+            .for_each(|it| self.queue(&it.outbox, &message));
     }
 
     fn queue(&self, outbox: &Outbox, message: &M) {
@@ -148,7 +177,9 @@ impl<M: Field + 'static> Peers<M> {
                 let Ok(stream) = opened else { continue };
                 let is_wanted = || peer.addresses.borrow().contains(&address);
                 let read = self.read(&stream, |from| from.node_id == id && is_wanted());
+                peer.is_reached.set(true);
                 let ended = or(peer.outbox.write_to(&self.io, &stream, || self.own()), read).await;
+                peer.is_reached.set(false);
                 tracing::debug!(peer = id, ?ended, "a connection to a peer has ended");
                 stream.shutdown();
             }
@@ -160,14 +191,20 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    async fn accept(self: Rc<Self>, listener: Listener) {
+    async fn accept(self: Rc<Self>, listener: Listener, most_strangers: usize) {
         for number in 0.. {
             match listener.accept().await {
                 Ok((stream, from)) => {
                     let accepted = Rc::new(Accepted { stream, from: Cell::new(None), outbox: Outbox::default() });
                     self.accepted.borrow_mut().insert(number, accepted.clone());
-                    self.keep_newest(None, CONNECTIONS_OF_UNKNOWN);
+                    self.keep_newest(None, most_strangers);
                     self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
+                    // Those that have given way still have their descriptors.
+                    while self.accepted.borrow().values().filter(|it| self.node_of(it).is_none()).count()
+                        > most_strangers
+                    {
+                        self.io.sleep(ACCEPT_PAUSE).await;
+                    }
                 }
                 Err(_) => self.io.sleep(CONNECT_PAUSE).await,
             }
@@ -235,6 +272,13 @@ impl<M: Field + 'static> Peers<M> {
 
     fn most_bytes(&self, from: Sender) -> Option<usize> {
         let is_one_blank = from.cluster_id.is_zero() || self.own().cluster_id.is_zero();
+        if !is_one_blank && !self.is_of_cluster(from) && self.io.now() >= self.next_warning.get() {
+            self.next_warning.set(self.io.now() + WARNING_PAUSE);
+            let (node, of_node, own) = (from.node_id, from.cluster_id, self.own().cluster_id);
+            tracing::warn!(
+                "node {node} is of cluster {of_node}, and this one of {own}: one of the two has a wrong data directory, or a wrong address in --controllers"
+            );
+        }
         if self.is_of_cluster(from) { Some(FRAME_BYTES) } else { is_one_blank.then_some(BLANK_FRAME_BYTES) }
     }
 }

@@ -26,8 +26,10 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// name of the directory, so that a misdirected write gives no journal the checkpoint of another. 4: a frame of changes
 /// holds only those producers that have changed. 5: a segment knows when its newest batch was received and
 /// what compaction has done to it, and a log how far that has come. 6: how often a log's end was cut off, and where the
-/// producers are noted that it knew where a segment begins.
-const VERSION: u16 = 6;
+/// producers are noted that it knew where a segment begins. 7: a replica's high watermark.
+const VERSION: u16 = 7;
+/// That of a frame without any: a broker that is alone writes what it has before.
+const LONE_VERSION: u16 = 6;
 /// The oldest version that is still read.
 const OLDEST_VERSION: u16 = 3;
 /// A frame's flag: [`ReplayStart::is_end`].
@@ -226,7 +228,9 @@ impl Checkpoint {
         let count_at = body.len();
         body.put_u32_le(0);
         let (mut count, pace) = (0u32, Pace::new(&self.io));
+        let mut version = LONE_VERSION;
         for log in logs {
+            version = if log.is_of_replica() { VERSION } else { version };
             let before = body.len();
             log.encode(body);
             count += 1;
@@ -242,7 +246,7 @@ impl Checkpoint {
         body.put_u32_le(start.clock_s);
         let (mut header, body) = frame.split_at_mut(HEADER_BYTES);
         header.put_u32_le(MAGIC);
-        header.put_u16_le(VERSION);
+        header.put_u16_le(version);
         header.put_u16_le(if start.is_end { IS_END } else { 0 });
         header.put_u64_le(self.generation);
         header.put_u32_le(self.index);

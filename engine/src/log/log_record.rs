@@ -10,6 +10,24 @@ use super::segment::Segment;
 use crate::limits::is_reachable;
 use crate::protocol::Uuid;
 
+/// The flags of a record.
+const IS_SUSPENDED: u8 = 1;
+const HAS_COMMITTED: u8 = 2;
+
+/// What a checkpoint keeps of a replica (rule R12 of the model `replication`). An older one will do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Committed {
+    /// All below is committed.
+    pub high_watermark: i64,
+    /// The newest unclean epoch that was known then, −1 for none: after a later one the watermark says nothing (R22).
+    pub unclean_epoch: i32,
+}
+
+impl Committed {
+    /// Of a replica that has learnt nothing, and of a log without other replicas.
+    pub const NOTHING: Committed = Committed { high_watermark: 0, unclean_epoch: -1 };
+}
+
 /// Everything that the journal after the checkpoint does not say again.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LogRecord {
@@ -36,6 +54,8 @@ pub(crate) struct LogRecord {
     /// How often the log had been cut when its segments became what they are; changes only together with the drained end (T5 of
     /// the model `truncation`).
     pub cut: u32,
+    /// What its replicas had agreed on.
+    pub committed: Committed,
 }
 
 impl LogRecord {
@@ -53,7 +73,13 @@ impl LogRecord {
             suspended: false,
             bounds: Bounds::default(),
             cut: 0,
+            committed: Committed::NOTHING,
         }
+    }
+
+    /// Whether it says what no frame before version 7 can.
+    pub(super) fn is_of_replica(&self) -> bool {
+        self.committed != Committed::NOTHING
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -62,7 +88,7 @@ impl LogRecord {
         out.put_u64_le(self.ownership);
         out.put_i64_le(self.log_start_offset);
         out.put_i64_le(self.drained_end_offset);
-        out.put_u8(u8::from(self.suspended));
+        out.put_u8((IS_SUSPENDED * u8::from(self.suspended)) | (HAS_COMMITTED * u8::from(self.is_of_replica())));
         out.put_u32_le(self.segments.len() as u32);
         self.segments.iter().for_each(|segment| segment.encode(out));
         self.producers.encode(out);
@@ -74,6 +100,10 @@ impl LogRecord {
         }
         self.bounds.encode(out);
         out.put_u32_le(self.cut);
+        if self.is_of_replica() {
+            out.put_i64_le(self.committed.high_watermark);
+            out.put_i32_le(self.committed.unclean_epoch);
+        }
     }
 
     /// As a checkpoint's frame of that version has it.
@@ -84,7 +114,7 @@ impl LogRecord {
         let ownership = bytes.try_get_u64_le().ok()?;
         let log_start_offset = bytes.try_get_i64_le().ok()?;
         let drained_end_offset = bytes.try_get_i64_le().ok()?;
-        let suspended = bytes.try_get_u8().ok()? != 0;
+        let flags = bytes.try_get_u8().ok()?;
         let segments = bytes.try_get_u32_le().ok()?;
         let segments = (0..segments).map(|_| Segment::decode(bytes, version > 4)).collect::<Option<_>>()?;
         let producers = if version > 3 { ProducerChanges::decode(bytes)? } else { ProducerChanges::decode_all(bytes)? };
@@ -94,6 +124,12 @@ impl LogRecord {
         let damaged = (0..damaged).map(|_| range(bytes)).collect::<Option<_>>()?;
         let bounds = if version > 4 { Bounds::decode(bytes)? } else { Bounds::default() };
         let cut = if version > 5 { bytes.try_get_u32_le().ok()? } else { 0 };
+        let committed = match flags & HAS_COMMITTED {
+            0 => Committed::NOTHING,
+            _ => {
+                Committed { high_watermark: bytes.try_get_i64_le().ok()?, unclean_epoch: bytes.try_get_i32_le().ok()? }
+            }
+        };
         if !is_reachable(log_start_offset) || !is_reachable(drained_end_offset) || !is_reachable(ownership) {
             return None;
         }
@@ -106,9 +142,10 @@ impl LogRecord {
             producers,
             epochs,
             damaged,
-            suspended,
+            suspended: flags & IS_SUSPENDED != 0,
             bounds,
             cut,
+            committed,
         })
     }
 

@@ -46,6 +46,7 @@ pub(crate) mod undrained;
 
 pub use cleaner::Bounds as CompactionBounds;
 pub use leader_epochs::LeaderEpochs;
+pub use log_record::Committed;
 pub use partition_log::Log;
 
 use crate::link::field::fields;

@@ -22,7 +22,7 @@ use super::directory::Claim;
 use super::group::{Entry, EntryKind};
 use super::journal::Journal;
 use super::leader_epochs::LeaderEpochs;
-use super::log_record::LogRecord;
+use super::log_record::{Committed, LogRecord};
 use super::producer_changes::ProducerChanges;
 use super::producer_memory::ProducerMemory;
 use super::producer_state::{Ended, ProducerStates};
@@ -80,6 +80,8 @@ pub struct Log {
     durable_end_offset: i64,
     /// All below is committed, if it is durable here; beyond all offsets without other replicas.
     high_watermark: i64,
+    /// What a checkpoint is to say of that. Until the log is told anything it is what the last one has said.
+    committed: Committed,
     /// Markers below were not noted in `ending`: until they are committed nobody knows what is stable.
     unnoted_end: i64,
     /// What is not durable yet, once more, while other replicas are to be sent it.
@@ -170,6 +172,7 @@ impl Log {
             log_end_offset: end,
             durable_end_offset: end,
             high_watermark: i64::MAX,
+            committed: record.committed,
             unnoted_end: end,
             unflushed: None,
             drained_end_offset: record.drained_end_offset,
@@ -247,12 +250,18 @@ impl Log {
     }
 
     /// What the replicas have agreed on.
-    pub(crate) fn set_high_watermark(&mut self, high_watermark: i64) {
-        if std::mem::replace(&mut self.high_watermark, high_watermark) == i64::MAX {
+    pub(crate) fn set_committed(&mut self, committed: Committed) {
+        self.committed = committed;
+        if std::mem::replace(&mut self.high_watermark, committed.high_watermark) == i64::MAX {
             // The start has taken all that it found for committed.
             self.unnoted_end = self.log_end_offset;
         }
         self.forget_ended();
+    }
+
+    /// What they had agreed on before the start. A log that has lost something is going to be cut, wherever that was.
+    pub(crate) fn committed_before(&self) -> Committed {
+        if self.suspended || !self.damaged.is_empty() { Committed::NOTHING } else { self.committed }
     }
 
     fn forget_ended(&mut self) {
@@ -930,6 +939,10 @@ impl Log {
             epochs: self.epochs.before(self.drained_end_offset.max(self.log_start_offset + 1)),
             damaged: self.damaged.clone(),
             suspended: self.suspended,
+            committed: Committed {
+                high_watermark: self.committed.high_watermark.min(self.durable_end_offset),
+                ..self.committed
+            },
             bounds: Bounds { gone: if planted!(GoneNotDurable) { 0 } else { self.bounds.gone }, ..self.bounds },
             cut: if planted!(NoCutInCheckpoint) { 0 } else { self.cuts.0 + u32::from(planted!(CheckpointBeforeCut)) },
         }

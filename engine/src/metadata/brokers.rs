@@ -20,13 +20,15 @@ pub enum EndpointType {
     Controller = 2,
 }
 
-/// What a voter or a broker has said of itself at its last start.
+/// What a voter or a broker has last said of itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Profile {
     /// The levels of each feature that its build supports.
     pub features: BTreeMap<String, RangeInclusive<i16>>,
     /// Where clients reach it as a controller, if anywhere.
     pub controller_endpoint: Option<Endpoint>,
+    /// Of a broker: a number on its disk, which grows while it runs. A disk with a smaller one is an older copy.
+    pub age: u64,
 }
 
 impl Profile {

@@ -59,7 +59,7 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
 /// That of a node of this build.
 pub(crate) fn own_profile(controller_endpoint: Option<Endpoint>) -> Profile {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max)).collect();
-    Profile { features, controller_endpoint }
+    Profile { features, controller_endpoint, age: 0 }
 }
 
 /// A finalised level that this build cannot run with, and its feature.

@@ -74,6 +74,9 @@ impl PartitionState {
     }
 }
 
+/// What a voter that goes on alone adds to all epochs: more than the lost voters can have given out unseen.
+pub(crate) const EPOCH_LEAP: i32 = 1 << 20;
+
 /// The ISR that a leader asks for (AlterPartition, rule R9). If it is the one that there is, it withdraws all earlier requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrChange {
@@ -85,4 +88,14 @@ pub struct IsrChange {
     pub partition_epoch: i32,
     /// Each member, with the incarnation that the leader knows to be in sync (KIP-903).
     pub isr: Vec<(i32, Uuid)>,
+}
+
+impl IsrChange {
+    /// A list without the leader names who is to lead instead, and changes no ISR (rule R24 of the model `replication`).
+    pub fn successor(&self) -> Option<i32> {
+        self.isr
+            .first()
+            .map(|(member, _)| *member)
+            .filter(|_| self.isr.iter().all(|(member, _)| *member != self.leader))
+    }
 }

@@ -121,7 +121,7 @@ pub enum MetadataRecord {
         /// What it is.
         voter: Option<Voter>,
     },
-    /// A voter or a broker of a cluster has started, and is not as it was before.
+    /// A voter or a broker of a cluster is not as it was before.
     Profile {
         /// The node.
         id: i32,
@@ -315,6 +315,7 @@ impl MetadataRecord {
             }
             MetadataRecord::Profile { id, profile } => {
                 out.put_i32(*id);
+                out.put_u64(profile.age);
                 put_endpoints(out, profile.controller_endpoint.as_slice());
                 out.put_u32(u32::try_from(profile.features.len()).expect("few features"));
                 for (name, levels) in &profile.features {
@@ -564,10 +565,11 @@ fn decode_voter(body: &mut Bytes) -> Option<MetadataRecord> {
 }
 
 fn decode_profile(body: &mut Bytes) -> Option<MetadataRecord> {
-    let (id, controller_endpoint) = (body.try_get_i32().ok()?, get_endpoints(body)?.pop());
+    let (id, age, controller_endpoint) =
+        (body.try_get_i32().ok()?, body.try_get_u64().ok()?, get_endpoints(body)?.pop());
     let feature = |body: &mut Bytes| Some((get_text(body)?, body.try_get_i16().ok()?..=body.try_get_i16().ok()?));
     let features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<_>>()?;
-    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint } })
+    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint, age } })
 }
 
 fn put_endpoints(out: &mut BytesMut, endpoints: &[Endpoint]) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
+use super::age::Age;
 use super::core::{Core, Message, Presence};
 use super::data_dir::{claim, find_metadata};
 use super::{NodeConfig, StartError};
@@ -18,24 +19,29 @@ use crate::controller::profiles::Introduction;
 use crate::controller::sessions::Timing;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, Pace};
+use crate::limits::most_strangers;
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::log_record::LogRecord;
 use crate::log::metadata_log::MetadataLog;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
-use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint};
+use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Profile};
 use crate::metadata::features::own_profile;
-use crate::metadata::partitions::NO_LEADER;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{Member, MemberConfig, News};
 use crate::shard::Shard;
 
 /// A broker that is to stop waits so long for others to take its partitions.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
+/// So many of those that need it are named.
+const NAMED_PARTITIONS: usize = 10;
 
 /// Between two looks at what the metadata say of this node.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
+/// So often a disk is a step older.
+const AGE_STEP: Duration = Duration::from_mins(1);
 
 /// Between two counts of the partitions, of which so many cost one (see [`Pace`]).
 const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
@@ -63,6 +69,7 @@ impl NodeConfig {
             settings: self.settings.clone(),
             timing: Timing::of(&self.settings),
             bounds: self.bounds(),
+            most_strangers: most_strangers(self.descriptors.unwrap_or(usize::MAX)),
             snapshot_after_bytes: self.snapshot_after_bytes,
         }
     }
@@ -85,7 +92,7 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
 }
 
 /// What the journals make doubtful (R14, R21).
-fn doubts(recovered: &Recovered, accept_loss: bool) -> Doubts {
+fn doubts(recovered: &Recovered, accept_loss: bool, age: Option<u64>) -> Doubts {
     let those =
         |is: fn(&RecoveredLog) -> bool| recovered.logs.iter().filter(|(_, log)| is(log)).map(|(id, _)| *id).collect();
     let has_hole = |log: &RecoveredLog| {
@@ -97,6 +104,26 @@ fn doubts(recovered: &Recovered, accept_loss: bool) -> Doubts {
         unproved: those(|log| log.record.suspended),
         only_known: may_lack_some.then(|| those(|_| true)),
         holed: those(has_hole),
+        age,
+    }
+}
+
+/// Names the partitions that cannot do without this broker.
+fn warn_of_stop(image: &MetadataImage, own: i32) {
+    let mut needing = image.topics.values().flat_map(|topic| {
+        let min = image.min_insync_replicas(topic);
+        let needs_it =
+            move |(_, it): &(i32, &PartitionState)| it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min);
+        (0..).zip(&topic.partitions).filter(needs_it).map(move |(index, _)| (&topic.name, index))
+    });
+    let named: Vec<String> =
+        needing.by_ref().take(NAMED_PARTITIONS).map(|(topic, index)| format!("{topic}-{index}")).collect();
+    if !named.is_empty() {
+        let count = named.len() + needing.count();
+        tracing::warn!(
+            "without this broker {count} partition(s) have too few in sync to take records, as {}",
+            named.join(", ")
+        );
     }
 }
 
@@ -123,6 +150,7 @@ impl Core {
     pub(super) async fn register_in(
         &self,
         member: &Member,
+        data_dir: &Path,
         recovered: &mut Recovered,
         without_files: BTreeSet<PartitionId>,
     ) -> Result<Arc<MetadataImage>, StartError> {
@@ -130,7 +158,13 @@ impl Core {
         let endpoints = config.cluster.as_ref().expect("it has a member").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
-        let mut doubts = doubts(recovered, config.accept_loss);
+        let mut doubts = doubts(recovered, config.accept_loss, Age::of(self.io(), data_dir).read().await);
+        if doubts.is_older_copy(&member.image(), config.node_id) {
+            tracing::warn!(
+                "{} is blank or an older copy: this broker is in sync with no partition until it has caught up",
+                data_dir.display()
+            );
+        }
         doubts.holed.extend(&without_files);
         self.unless_expelled(member.register(broker, doubts, config.accept_loss)).await?;
         let image = member.begin_to_publish();
@@ -153,7 +187,7 @@ impl Core {
     }
 
     /// Publishes the member's images, and takes it the shards' requests, for ever.
-    pub(super) async fn serve_member(&self, member: Rc<Member>) {
+    pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.tell(move |news| core.get().map_or((), |core| core.pass_on(news)));
         let publish = async {
@@ -174,22 +208,35 @@ impl Core {
                 });
             }
         };
-        or(or(publish, ask), or(self.introduce(&member), self.publish_cluster_figures(&member))).await
+        or(
+            or(publish, ask),
+            or(self.introduce(&member, Age::of(self.io(), &data_dir)), self.publish_cluster_figures(&member)),
+        )
+        .await
     }
 
-    /// Has the metadata say what this node is, whenever they name it and say something else.
-    async fn introduce(&self, member: &Member) {
-        let cluster = self.config().cluster.as_ref().expect("it has a member");
+    /// Has the metadata say what this node is, whenever they name it and say something else; and lets a broker's disk age.
+    async fn introduce(&self, member: &Member, disk: Age) {
+        let (config, id) = (self.config(), self.config().node_id);
+        let cluster = config.cluster.as_ref().expect("it has a member");
         let for_nodes = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
-        let introduction = Introduction {
-            id: self.config().node_id,
+        let age = disk.read().await.or(member.image().profiles.get(&id).map(|profile| profile.age)).unwrap_or(0);
+        let mut introduction = Introduction {
+            id,
             directory_id: member.joined().await.directory_id,
             address: for_nodes.expect("other nodes reach it").address(),
-            profile: own_profile(cluster.controller_endpoint.clone()),
+            profile: Profile { age, ..own_profile(cluster.controller_endpoint.clone()) },
         };
+        let mut aged = self.io().now();
         loop {
             if !introduction.news_to(&member.image()).is_empty() {
                 member.ask(self.io(), ControllerRequest::Introduce(introduction.clone())).await;
+            } else if config.is_broker() && self.io().now().since(aged) >= AGE_STEP {
+                aged = self.io().now();
+                match disk.write(introduction.profile.age + 1).await {
+                    Ok(()) => introduction.profile.age += 1,
+                    Err(error) => tracing::warn!("the age of this broker's disk stays as it is for now: {error}"),
+                }
             }
             self.io().sleep(INTRODUCTION_INTERVAL).await;
         }
@@ -220,6 +267,9 @@ impl Core {
                 stats.under_min_isr.set(under_min_isr as i64);
                 stats.offline.set(offline as i64);
                 stats.fenced_brokers.set(image.brokers.keys().filter(|id| image.is_fenced(**id)).count() as i64);
+                stats
+                    .refusing_brokers
+                    .set(image.brokers.values().filter(|it| it.standing.outlived_refusal).count() as i64);
                 stats.metadata_offset.set(image.offset);
             }
             self.io().sleep(FIGURES_INTERVAL).await;
@@ -250,6 +300,7 @@ impl Core {
         match presence {
             Presence::Ready => member.be_ready().await,
             Presence::Stopping => {
+                warn_of_stop(&member.image(), self.config().node_id);
                 let late = async {
                     self.io().sleep(HAND_OVER_PATIENCE).await;
                     tracing::warn!("no controller has taken this broker's partitions from it; it stops all the same");

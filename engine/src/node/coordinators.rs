@@ -44,7 +44,9 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
     let setting = |name: &str, value: String| (name.to_owned(), Some(value));
     // A share partition's updates have one key and add up, so that none of them may go.
     let (cleanup, more) = match kind {
-        Kind::Group | Kind::Transaction => ("compact", None),
+        Kind::Group => ("compact", None),
+        // An epoch that is forgotten would be given again.
+        Kind::Transaction => ("compact", Some(setting("unclean.leader.election.enable", "false".to_owned()))),
         Kind::Share => ("delete", Some(setting("retention.ms", "-1".to_owned()))),
     };
     let topic = NewTopic {

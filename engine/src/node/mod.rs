@@ -6,6 +6,7 @@
 //! In a cluster it has the metadata from the quorum instead, once it is registered there (`cluster.rs`).
 //! From then on the cores talk as `core.rs` has it.
 
+mod age;
 mod cluster;
 pub mod coordinators;
 pub(crate) mod core;

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ use crate::metadata::MetadataImage;
 /// Where a broker has its metadata from.
 enum Source {
     Alone(Box<Quorum>),
-    Cluster(Rc<Member>, Sender),
+    /// With the data directory of its metadata log.
+    Cluster(Rc<Member>, Sender, PathBuf),
 }
 
 /// The metadata core's side of the start.
@@ -49,7 +50,7 @@ impl Core {
         self.0.io.spawn(Class::Foreground, async move {
             match source {
                 Source::Alone(quorum) => core.serve_controller(*quorum).await,
-                Source::Cluster(member, _) => core.serve_member(member).await,
+                Source::Cluster(member, _, data_dir) => core.serve_member(member, data_dir).await,
             }
         });
         Ok(())
@@ -79,10 +80,11 @@ impl Core {
     async fn start_controller(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
         self.hold_for_ever(self.claim_data_dirs().await?);
         let cluster = self.config().cluster.as_ref().expect("a controller has a cluster");
-        let (member, sender) = self.join(cluster, find_metadata(self.io(), &self.config().data_dirs).await?).await?;
+        let data_dir = find_metadata(self.io(), &self.config().data_dirs).await?;
+        let (member, sender) = self.join(cluster, data_dir).await?;
         self.unless_expelled(member.caught_up()).await?;
         let image = member.begin_to_publish();
-        Ok((Source::Cluster(member, sender), image))
+        Ok((Source::Cluster(member, sender, data_dir.to_owned()), image))
     }
 
     async fn start_all(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
@@ -96,7 +98,7 @@ impl Core {
         let source = self.open_metadata(data_dir).await?;
         let (cluster_id, sender) = match &source {
             Source::Alone(quorum) => (quorum.image().cluster_id.clone(), None),
-            Source::Cluster(_, sender) => (sender.cluster_id.to_string(), Some(*sender)),
+            Source::Cluster(_, sender, _) => (sender.cluster_id.to_string(), Some(*sender)),
         };
         let mut directories = Directories::look(io, data_dirs, &cluster_id, config.node_id).await?;
         refuse_older_directories(io, &directories.older).await?;
@@ -118,7 +120,7 @@ impl Core {
         let cannot_look = "the data directories cannot be looked through";
         let image = match &source {
             Source::Alone(quorum) => quorum.image(),
-            Source::Cluster(member, _) => {
+            Source::Cluster(member, ..) => {
                 // A start that is refused must not have cost a seat.
                 let image = self.unless_expelled(member.caught_up()).await?;
                 let survey =
@@ -127,7 +129,7 @@ impl Core {
                     Losses::of(data_dir, config.node_id, &directories, &survey).refusal?;
                 }
                 let without_files = survey.lost_ids();
-                self.register_in(member, &mut recovered, without_files).await?
+                self.register_in(member, data_dir, &mut recovered, without_files).await?
             }
         };
         warn_of_partitions(&image, config.bounds().partitions);
@@ -151,7 +153,10 @@ impl Core {
     async fn open_metadata(&self, data_dir: &Path) -> Result<Source, StartError> {
         let config = self.config();
         if let Some(cluster) = &config.cluster {
-            return self.join(cluster, data_dir).await.map(|(member, sender)| Source::Cluster(member, sender));
+            return self
+                .join(cluster, data_dir)
+                .await
+                .map(|(member, sender)| Source::Cluster(member, sender, data_dir.to_owned()));
         }
         let quorum = Quorum::open(self.io().clone(), data_dir, config.settings.clone()).await;
         let mut quorum = quorum.map_err(|error| StartError(error.to_string()))?;

@@ -21,6 +21,9 @@ use crate::link::frame::Sender;
 use crate::metadata::records::encode_all;
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
 
+/// Between two steps in which partitions go back to their preferred leaders.
+const REBALANCE_STEP: Duration = Duration::from_secs(1);
+
 /// Who has asked, and the number of its request.
 pub(super) type Asker = (Sender, u64);
 
@@ -207,8 +210,11 @@ impl Active {
             self.add(&mut draft, &ControllerRequest::Tend).await;
         }
         if self.rebalance_at.is_some_and(|at| at <= now) {
-            self.rebalance_at = self.next_rebalance();
+            let before = draft.data.len();
             self.add(&mut draft, &ControllerRequest::Rebalance).await;
+            // It moves only so many at once.
+            self.rebalance_at =
+                self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
         while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
             && let Some((from, request)) = self.asked.front()

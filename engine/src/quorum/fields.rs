@@ -132,7 +132,7 @@ sent_as!(
 fields!(Introduction { id, directory_id, address, profile });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
 fields!(Registration { broker, directories, doubts, is_disk_replaced });
-fields!(Doubts { unproved, only_known, holed });
+fields!(Doubts { unproved, only_known, holed, age });
 fields!(Fencing { brokers, witnesses });
 variants!(Fence { 1 => Starting, 2 => Silent, 3 => Refused, 4 => Restarted, 5 => Stopping });
 fields!(IsrChange { leader, leader_epoch, partition_epoch, isr });

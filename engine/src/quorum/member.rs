@@ -54,6 +54,8 @@ pub struct MemberConfig {
     pub timing: Timing,
     /// What it allows as the controller.
     pub bounds: Bounds,
+    /// Connections that have not shown yet whose they are.
+    pub most_strangers: usize,
     /// Growth of the log after which a snapshot takes its place, in bytes; `None` for the usual one.
     pub snapshot_after_bytes: Option<u64>,
 }
@@ -142,7 +144,8 @@ impl Member {
             ))
         })?;
         let (member, of_peers) = (self.clone(), io.clone());
-        let peers = Peers::start(&io, own, listener, move |event| member.receive(&of_peers, event));
+        let peers =
+            Peers::start(&io, own, listener, config.most_strangers, move |event| member.receive(&of_peers, event));
         let mut round = Round::new(&self, &io, &config, &peers, identity, &log);
         let take_part = async {
             round.found(&mut log).await?;

@@ -7,13 +7,11 @@ use super::founding::{Founding, Identity};
 use super::raft_log::{Note, RaftLog};
 use crate::io::Io;
 use crate::metadata::brokers::{Broker, Fence, Standing};
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::partitions::{EPOCH_LEAP, NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
 
-/// Added to epochs, to the term and to the offset: more than the lost voters can have given out unseen.
-const LEAP: i32 = 1 << 20;
-/// And to producer ids.
+/// Added to producer ids, as [`EPOCH_LEAP`] is to epochs, to the term and to the offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
 /// A voter that could go on alone.
@@ -55,13 +53,13 @@ impl Survivor {
         for record in self.records() {
             self.image.apply(&record).map_err(io::Error::other)?;
         }
-        self.image.offset += i64::from(LEAP);
+        self.image.offset += i64::from(EPOCH_LEAP);
         let kept = self.log.kept();
         let cluster_id = kept.founding.as_ref().expect("a voter has a cluster").cluster_id;
         let founding = Founding { cluster_id, voters: [(self.identity.node_id, self.identity.directory_id)].into() };
         // Drawn, so that two survivors that are both forced know that they are two.
         let epochs = [&kept.cluster_epochs[..], &[(io.random_u64() as u32).max(1)]].concat();
-        self.log.go_on_alone(founding, epochs, &self.image, LEAP as u64).await
+        self.log.go_on_alone(founding, epochs, &self.image, EPOCH_LEAP as u64).await
     }
 
     fn records(&self) -> Vec<MetadataRecord> {
@@ -78,10 +76,10 @@ impl Survivor {
             for (partition, before) in (0..).zip(&topic.partitions) {
                 let state = PartitionState {
                     leader: NO_LEADER,
-                    leader_epoch: before.leader_epoch + LEAP,
-                    partition_epoch: before.partition_epoch + LEAP,
+                    leader_epoch: before.leader_epoch + EPOCH_LEAP,
+                    partition_epoch: before.partition_epoch + EPOCH_LEAP,
                     // R22: who has a seat here may have lost it in an entry that is gone.
-                    unclean_epoch: before.leader_epoch + LEAP + 1,
+                    unclean_epoch: before.leader_epoch + EPOCH_LEAP + 1,
                     ..before.clone()
                 };
                 records.push(MetadataRecord::Partition { topic_id: topic.id, partition, state });
@@ -111,6 +109,19 @@ pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
         }
     };
     Err(io::Error::other(refusal))
+}
+
+/// Has a copy of a disk count as another one, without a vote and without seats: it cannot tell by itself what it has promised since.
+/// Gives the node's id.
+///
+/// # Errors
+/// A sentence for the operator.
+pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
+    let (mut log, identity) = open(io, directory).await?;
+    if log.take_last_image()?.voters.keys().eq([&identity.node_id]) {
+        return Err(io::Error::other("this is the only voter, and nobody else has the metadata: start it as it is"));
+    }
+    log.become_other(random_id(&mut || io.random_u64())).await.map(|()| identity.node_id)
 }
 
 async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {

@@ -15,6 +15,8 @@ pub enum Step {
     Inherit(CompactionBounds),
     /// Append its batches from this offset on, which is the log's end.
     Take(i64),
+    /// It would cut off what is committed, from this offset on (S2): its sender has lost records unknown to the controller.
+    Contradicts(i64),
     /// The log has all of it.
     Done,
     /// It is not taken; tell who has sent it.
@@ -79,7 +81,9 @@ impl Follower {
         };
         if is_wrong {
             assert!(log.epoch_at(same_to) < append.leader_epoch, "a leader does not contradict itself");
-            assert!(same_to >= *high_watermark, "S2: no cut at {same_to}, below the high watermark {high_watermark}");
+            if same_to < *high_watermark {
+                return Step::Contradicts(same_to);
+            }
             // Only an unclean leader can contradict what is compacted.
             return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Cut(same_to) };
         }

@@ -4,8 +4,10 @@
 //! asks for it, and until metadata says that no such request can be taken any more (R9).
 
 use std::ops::Range;
+use std::time::Duration;
 
 use super::contacts::Contacts;
+use super::lateness::Lateness;
 use super::message::{Answer, Append, Hindrance};
 use super::{Committed, LogView, Metadata, Patience, Process};
 use crate::io::Instant;
@@ -28,6 +30,12 @@ pub(super) struct Leader {
     fears_unclean: bool,
     followers: Vec<Progress>,
     request: Option<Request>,
+    /// Of its own disk.
+    lateness: Lateness,
+    /// Since when it has had to refuse producers, when it last has, and where its log ended then.
+    hindered: Option<(Instant, Instant, i64)>,
+    /// It asks for no successor before.
+    pub stays_until: Option<Instant>,
 }
 
 /// What was last asked of the controller in this partition epoch.
@@ -62,8 +70,7 @@ struct Progress {
     out_until: Instant,
     /// Whether it has said that it cannot store the partition.
     is_hindered: bool,
-    /// An end of the leader's log that it has not reached, and since when it could have.
-    owed: Option<(i64, Instant)>,
+    lateness: Lateness,
 }
 
 impl Progress {
@@ -82,7 +89,7 @@ impl Progress {
             rests_until: Instant::default(),
             out_until: Instant::default(),
             is_hindered: false,
-            owed: None,
+            lateness: Lateness::default(),
         }
     }
 
@@ -90,11 +97,8 @@ impl Progress {
         (self.next, self.round, self.told) = (next, self.round.wrapping_add(1), None);
     }
 
-    /// Notes what it owes from now on, if it has paid what it did.
     fn note_owed(&mut self, now: Instant, log_end: i64) {
-        let durable_end = self.durable_end.unwrap_or(0);
-        self.owed = self.owed.filter(|(end, _)| durable_end < *end);
-        self.owed = self.owed.or((durable_end < log_end).then_some((log_end, now)));
+        self.lateness.note(now, self.durable_end.unwrap_or(0), log_end);
     }
 
     fn has_news(&self, high_watermark: i64, log: LogView<'_>) -> bool {
@@ -102,7 +106,7 @@ impl Progress {
     }
 
     fn is_late(&self, now: Instant, patience: Patience) -> bool {
-        self.owed.is_some_and(|(_, since)| now.since(since) > patience.lag)
+        self.lateness.is_late(now, patience)
     }
 }
 
@@ -119,6 +123,9 @@ impl Leader {
             fears_unclean,
             followers: Vec::new(),
             request: None,
+            lateness: Lateness::default(),
+            hindered: None,
+            stays_until: None,
         }
     }
 
@@ -197,7 +204,7 @@ impl Leader {
             true => it.durable_end == Some(log.end) && !it.is_hindered && !it.has_news(high_watermark, log),
             false => it.is_fenced,
         };
-        self.request.is_some() || !self.followers.iter().all(is_content)
+        self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_content)
     }
 
     /// Without a controller it goes on as long as it hears all who could take its place: each would tell it first.
@@ -298,6 +305,46 @@ impl Leader {
         }
     }
 
+    pub(super) fn on_durable(&mut self, now: Instant, log: LogView<'_>) {
+        self.lateness.note(now, log.durable_end, log.end);
+    }
+
+    pub(super) fn on_hindered(&mut self, now: Instant, log: LogView<'_>) {
+        let since = self.hindered.filter(|(.., end)| *end == log.end).map_or(now, |(since, ..)| since);
+        self.hindered = Some((since, now, log.end));
+    }
+
+    /// Lets time pass for all replicas, and holds each against the others that are in sync.
+    pub(super) fn judge_lateness(&mut self, now: Instant, log: LogView<'_>, patience: Patience) {
+        self.on_durable(now, log);
+        self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
+        let slowest_but = |leader: &Leader, broker: i32| {
+            let others = leader.in_isr().filter(|it| it.process.broker != broker);
+            others.map(|it| it.lateness.took()).max().unwrap_or(Duration::ZERO)
+        };
+        for at in 0..self.followers.len() {
+            let of_others = slowest_but(self, self.followers[at].process.broker).max(self.lateness.took());
+            self.followers[at].lateness.compare(now, of_others, patience);
+        }
+        self.lateness.compare(now, slowest_but(self, self.own.broker), patience);
+    }
+
+    /// R24: asks that another member lead, if its own disk takes nothing or holds all up. Gives whether it has.
+    pub(super) fn ask_for_successor(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> bool {
+        let is_hindered =
+            self.hindered.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= patience.retry);
+        let is_due = (is_hindered || self.lateness.is_late(now, patience)) && self.stays_until <= Some(now);
+        let is_fit = |it: &&Progress| {
+            !it.is_fenced && !it.is_hindered && it.durable_end >= Some(log.durable_end) && !it.is_late(now, patience)
+        };
+        let Some(successor) = self.in_isr().find(is_fit).filter(|_| is_due && self.request.is_none()) else {
+            return false;
+        };
+        let isr = vec![(successor.process.broker, successor.process.incarnation)];
+        self.request = Some(Request { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
+        true
+    }
+
     /// One request at a time, again and again until a newer partition epoch is applied.
     pub(super) fn isr_change(
         &mut self,
@@ -306,7 +353,6 @@ impl Leader {
         log: LogView<'_>,
         patience: Patience,
     ) -> Option<IsrChange> {
-        self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
         if self.request.is_none() {
             let isr = self.wanted_isr(now, log.start..high_watermark, patience)?;
             for follower in &mut self.followers {
@@ -397,6 +443,20 @@ mod tests {
             with_follower_from(start, |leader, log| {
                 assert_eq!(leader.to_send(Instant::default(), 2, 10, log).is_some(), is_behind);
                 assert_eq!(leader.isr_change(Instant::default(), 10, log, Patience::default()).is_none(), is_behind);
+            });
+        }
+    }
+
+    #[test]
+    fn a_leader_that_goes_on_refusing_asks_for_a_successor_that_can_store() {
+        for (refuses_for, follower_is_full, asks) in [(2, false, true), (0, false, false), (2, true, false)] {
+            with_follower_from(5, |leader, log| {
+                (leader.followers[0].is_in_isr, leader.followers[0].is_hindered) = (true, follower_is_full);
+                let (first, patience) = (Instant::default(), Patience::default());
+                [first, first + Duration::from_secs(refuses_for)]
+                    .into_iter()
+                    .for_each(|at| leader.on_hindered(at, log));
+                assert_eq!(leader.ask_for_successor(first + Duration::from_secs(3), log, patience), asks);
             });
         }
     }

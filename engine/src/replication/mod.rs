@@ -11,6 +11,7 @@
 
 pub mod contacts;
 mod follower;
+mod lateness;
 mod leader;
 pub mod message;
 
@@ -18,6 +19,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::io::Instant;
+pub use crate::log::Committed;
 use crate::log::{CompactionBounds, LeaderEpochs};
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
@@ -27,6 +29,9 @@ use follower::Follower;
 pub use follower::Step;
 use leader::Leader;
 use message::{Answer, Append};
+
+/// The time for which a leader stays although it cannot store is doubled so often.
+const LONGEST_STAY: u32 = 6;
 
 /// A replica's log, as it is now.
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +85,8 @@ pub struct Process {
 /// How long a leader waits.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// A follower that takes longer for what the leader has is asked out of the ISR.
+    /// A follower that takes longer for what the leader has is asked out of the ISR, and so is one that is far slower than the
+    /// others for as long. A leader that is such asks for a successor.
     pub lag: Duration,
     /// Before it tries again what was refused or not answered, and before it asks back whom it has asked out.
     pub retry: Duration,
@@ -90,20 +96,6 @@ impl Default for Patience {
     fn default() -> Patience {
         Patience { lag: Duration::from_secs(5), retry: Duration::from_secs(1) }
     }
-}
-
-/// What a checkpoint keeps of a replica (R12). An older one will do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Committed {
-    /// All below is committed.
-    pub high_watermark: i64,
-    /// The newest unclean epoch that was known then: after a later one the watermark says nothing (R22).
-    pub unclean_epoch: i32,
-}
-
-impl Committed {
-    /// Of a replica that has learnt nothing.
-    pub const NOTHING: Committed = Committed { high_watermark: 0, unclean_epoch: NO_EPOCH };
 }
 
 /// One partition on one broker.
@@ -123,6 +115,8 @@ pub struct Replica {
     is_seatless: bool,
     /// Those that it has followed and that may not know that this is over.
     deposed: Vec<i32>,
+    /// How often it has asked for a successor since it last led and appended something.
+    handovers: u32,
 }
 
 #[derive(Debug)]
@@ -146,6 +140,7 @@ impl Replica {
             applied_epoch: NO_EPOCH,
             is_seatless: false,
             deposed: Vec::new(),
+            handovers: 0,
         }
     }
 
@@ -262,8 +257,18 @@ impl Replica {
     }
 
     /// Its own durable end has moved.
-    pub fn on_durable(&mut self, log: LogView<'_>) {
+    pub fn on_durable(&mut self, now: Instant, log: LogView<'_>) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.on_durable(now, log);
+        }
         self.advance(log);
+    }
+
+    /// It has had to refuse a producer because of its own disk.
+    pub fn on_hindered(&mut self, now: Instant, log: LogView<'_>) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.on_hindered(now, log);
+        }
     }
 
     /// The offsets that are to go to a follower next, all of one epoch. They are none if it is only to be told where the log ends, and
@@ -310,6 +315,14 @@ impl Replica {
     /// [`Patience::retry`] while any is behind or a request is open.
     pub fn isr_change(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> Option<IsrChange> {
         let Role::Leader(leader) = &mut self.role else { return None };
+        leader.judge_lateness(now, log, patience);
+        // Where all disks are full, leaders would take turns for ever.
+        let stay = patience.lag * ((1 << self.handovers.min(LONGEST_STAY)) - 1);
+        leader.stays_until.get_or_insert(now + stay);
+        if leader.ask_for_successor(now, log, patience) {
+            self.handovers = if log.end > leader.epoch_start { 1 } else { self.handovers + 1 };
+            leader.stays_until = Some(now + patience.lag);
+        }
         let change = leader.isr_change(now, self.committed.high_watermark, log, patience);
         self.advance(log);
         change

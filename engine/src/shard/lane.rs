@@ -311,6 +311,11 @@ impl Shard {
     }
 
     fn settle_part(&self, of: &Gathering, part: usize, appended: Appended) {
+        if self.cluster.is_some()
+            && matches!(appended.0.error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut)
+        {
+            self.note_hindered(of.produce.parts[part].id);
+        }
         of.results.borrow_mut()[part] = Some(appended);
         of.left.set(of.left.get() - 1);
         self.answer_if_whole(of);

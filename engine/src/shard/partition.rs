@@ -279,6 +279,11 @@ impl Partition {
         self.relaxed && (acks != -1 || self.replicated.as_ref().is_none_or(|it| !it.has_followers()))
     }
 
+    /// Whether a coordinator keeps its state in it.
+    pub(super) fn is_internal(&self) -> bool {
+        self.is_internal
+    }
+
     /// Whether its oldest records may go when the disk runs full: not what coordinators keep.
     pub(crate) fn may_give_up(&self) -> bool {
         self.deletes && !self.is_internal
@@ -293,19 +298,21 @@ impl Partition {
         if !self.deletes {
             return Err(ErrorCode::PolicyViolation);
         }
-        let offset = if offset == -1 { self.high_watermark() } else { offset };
-        self.own_start_to_be(offset)
+        let is_all = offset == -1 && self.check_shown() == ErrorCode::None;
+        self.own_start_to_be(if is_all { self.high_watermark() } else { offset })
     }
 
     /// Where the log begins when the broker itself has given up what is before `offset`.
     ///
     /// # Errors
-    /// OFFSET_OUT_OF_RANGE; NOT_LEADER_OR_FOLLOWER, also while a new leader does not know yet what is committed.
+    /// OFFSET_OUT_OF_RANGE; NOT_LEADER_OR_FOLLOWER, also while a new leader does not know yet whether that is committed.
     pub(crate) fn own_start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
-        if !self.serves() || self.check_shown() != ErrorCode::None {
+        let is_committed = (0..=self.high_watermark()).contains(&offset);
+        // Where full disks keep followers out, it may not get to know more before something goes.
+        if !self.serves() || !is_committed && self.check_shown() != ErrorCode::None {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        (0..=self.high_watermark()).contains(&offset).then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
+        is_committed.then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
     }
 
     /// NONE, or why a reader that believes in `epoch` is turned away (KIP-320). A follower too tells it that it is behind, or ahead.
@@ -398,6 +405,7 @@ impl Partition {
             SequenceCheck::Append | SequenceCheck::Duplicate(_) => {
                 self.check_transaction(&mut log, &incoming, guard).map_err(|error| match error {
                     ErrorCode::NotEnoughReplicas => ErrorCode::CoordinatorNotAvailable,
+                    ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
                     error => error,
                 })
             }

@@ -25,11 +25,11 @@ use crate::io::{Instant, Io, Pace};
 use crate::link::frame::Sender;
 use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::image::Topic;
-use crate::metadata::partitions::{IsrChange, NO_EPOCH};
+use crate::metadata::partitions::{EPOCH_LEAP, IsrChange};
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::replication::contacts::Contacts;
-use crate::replication::{Committed, LogView, Metadata, Patience, Process, Replica};
+use crate::replication::{LogView, Metadata, Patience, Process, Replica};
 use links::{Link, Upstream};
 use mending::Mending;
 use repairs::Repairs;
@@ -203,7 +203,7 @@ impl Shard {
         let (state, own, log) = (&topic.partitions[id.partition as usize], cluster.own.node_id, partition.log.borrow());
         let epoch_before = partition.replicated.as_ref().map(|it| it.replica.epoch());
         let it = partition.replicated.get_or_insert_with(|| {
-            let replica = Replica::new(process_of(cluster.own), Committed::NOTHING, view(&log));
+            let replica = Replica::new(process_of(cluster.own), log.committed_before(), view(&log));
             let presence = cluster.presence.clone();
             Box::new(Replicated {
                 replica,
@@ -244,11 +244,11 @@ impl Shard {
         // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
         let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
         // A voter that has gone on alone may have missed the reassignment that has brought it here: then no other has these records.
-        let may_be_last = log.leader_epochs().latest() < Some(state.unclean_epoch) && state.unclean_epoch != NO_EPOCH;
+        let may_be_last = state.unclean_epoch - log.leader_epochs().latest().unwrap_or(0) > EPOCH_LEAP / 2;
         if is_taken_away && may_be_last && epoch_before.is_none() {
             tracing::warn!(
                 partition = &*partition.name,
-                "this is no replica, and keeps what it has from before an unclean election"
+                "this is no replica, and keeps what it has from before a voter went on alone"
             );
         }
         drop(log);
@@ -278,16 +278,22 @@ impl Shard {
     /// More of a partition's log is durable, or it begins later.
     pub(super) fn on_replica_durable(&self, partition: &mut Partition) {
         let Some(it) = &mut partition.replicated else { return };
-        it.replica.on_durable(view(&partition.log.borrow()));
+        it.replica.on_durable(self.io.now(), view(&partition.log.borrow()));
         self.follow_up(partition);
+    }
+
+    /// A producer was refused because of this broker's disk: another replica may do better.
+    pub(super) fn note_hindered(&self, id: PartitionId) {
+        if self.with_replica(id, |it, log| it.replica.on_hindered(self.io.now(), log)).is_some() {
+            self.cluster().watch(id);
+        }
     }
 
     /// Has clients, coordinators and other brokers learn what the replica has become.
     fn follow_up(&self, partition: &mut Partition) {
         let (cluster, id) = (self.cluster(), partition.log.borrow().id);
         let it = partition.replicated.as_mut().expect("it has a replica");
-        let (leads_in, high_watermark) =
-            (it.replica.leads().then(|| it.replica.epoch()), it.replica.committed().high_watermark);
+        let (leads_in, committed) = (it.replica.leads().then(|| it.replica.epoch()), it.replica.committed());
         let (lacks_replicas, log) = (!it.replica.has_enough_replicas(), partition.log.borrow());
         if let Some(upstream) = it.upstream.as_ref().filter(|it_is| Some(it_is.broker()) == it.replica.leader())
             && !it.is_being_mended
@@ -312,7 +318,7 @@ impl Shard {
                 partition.lead(epoch);
             }
         }
-        partition.log.borrow_mut().set_high_watermark(high_watermark);
+        partition.log.borrow_mut().set_committed(committed);
         if partition.committed_end() > committed_before {
             partition.on_committed();
             leads_in.into_iter().for_each(|_| self.coordinators.settle(id, partition.committed_end()));
@@ -351,6 +357,9 @@ impl Shard {
         let cluster = self.cluster();
         let is_cut_off = self.with_replica(id, |it, log| {
             if let Some(change) = it.replica.isr_change(self.io.now(), log, cluster.patience) {
+                if let Some(successor) = change.successor() {
+                    tracing::warn!(partition = %id, successor, "this broker's disk is full, broken or slow: another is to lead");
+                }
                 cluster.isr_changes.borrow_mut().insert(id, change);
                 cluster.isr_bell.ring();
             }

@@ -39,6 +39,8 @@ pub(crate) struct Verifications {
     entries: Rc<RefCell<Entries>>,
     memory: ProducerMemory,
     given: u64,
+    /// So many were given in earlier leader epochs.
+    given_before: u64,
 }
 
 impl Drop for Verifications {
@@ -50,7 +52,7 @@ impl Drop for Verifications {
 impl Verifications {
     /// None, which are remembered in `memory`, as long as there is room.
     pub(crate) fn new(memory: ProducerMemory) -> Verifications {
-        Verifications { entries: Rc::default(), memory, given: 0 }
+        Verifications { entries: Rc::default(), memory, given: 0, given_before: 0 }
     }
 
     /// The guard of the producer. Requests that ask at the same time get the same one.
@@ -85,6 +87,7 @@ impl Verifications {
 
     /// No guard that it has given holds any more.
     pub(crate) fn void_all(&mut self) {
+        self.given_before = self.given;
         std::mem::take(&mut self.entries.borrow_mut().0)
             .values()
             .for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
@@ -101,6 +104,7 @@ impl Verifications {
     /// was of a batch that came twice.
     ///
     /// # Errors
+    /// NOT_LEADER_OR_FOLLOWER with a guard of an earlier leader epoch, after which the batch is sent again; else
     /// INVALID_TXN_STATE without the right guard; OUT_OF_ORDER_SEQUENCE_NUMBER for a batch that overtook another.
     pub(crate) fn check(
         &self,
@@ -109,6 +113,9 @@ impl Verifications {
         guard: Option<Guard>,
         known: bool,
     ) -> Result<(), ErrorCode> {
+        if guard.is_some_and(|Guard(number)| number <= self.given_before) {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
         let entries = self.entries.borrow();
         let entry = entries.0.get(&producer_id).filter(|entry| Some(entry.guard) == guard);
         let entry = entry.ok_or(ErrorCode::InvalidTxnState)?;
@@ -184,6 +191,16 @@ mod tests {
         verifications.begin(&version_1(0));
         let guard = Some(verifications.begin(&version_1(3)));
         assert_eq!(verifications.check(7, 3, guard, true), Ok(()));
+    }
+
+    #[test]
+    fn a_new_leader_epoch_has_a_batch_sent_again_and_fails_no_transaction() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        let before = Some(verifications.begin(&wants(0)));
+        verifications.void_all();
+        let after = Some(verifications.begin(&wants(0)));
+        assert_eq!(verifications.check(7, 0, before, true), Err(ErrorCode::NotLeaderOrFollower));
+        assert_eq!(verifications.check(7, 0, after, true), Ok(()));
     }
 
     #[test]

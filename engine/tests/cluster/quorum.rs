@@ -92,6 +92,7 @@ impl Cluster {
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
             timing: Timing::default(),
             bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },
+            most_strangers: 64,
             snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
         };
         let endpoints =

@@ -108,7 +108,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     let answer = call.answer(&MetadataResponse {
         brokers: brokers.collect(),
         cluster_id: Some(Str::Borrowed(&image.cluster_id)),
-        controller_id: broker.node_id(),
+        controller_id: broker_to_ask(broker, &image),
         topics,
         cluster_authorized_operations,
         ..Default::default()
@@ -290,7 +290,11 @@ pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, Ha
         let (error_code, error_message) = outcome(&allowed);
         return call.answer(&DescribeClusterResponse { error_code, error_message, ..Default::default() });
     }
-    let controller_id = if own == EndpointType::Broker { broker.node_id() } else { controller_to_ask(broker).await? };
+    let controller_id = if own == EndpointType::Broker {
+        broker_to_ask(broker, &broker.image())
+    } else {
+        controller_to_ask(broker).await?
+    };
     let image = broker.image();
     call.answer(&DescribeClusterResponse {
         endpoint_type: own as i8,
@@ -317,6 +321,12 @@ fn check_endpoint_type(own: EndpointType, asked: i8, version: i16) -> Result<(),
         EndpointType::Controller if asked == EndpointType::Broker as i8 => Err(mismatch("CONTROLLER", "BROKER")),
         _ => Err(Refusal::new(ErrorCode::UnsupportedEndpointType, "Unsupported endpoint type")),
     }
+}
+
+/// Any broker passes requests on to the controller: this one, unless clients are not told of it; −1 if there is none.
+fn broker_to_ask(broker: &Broker, image: &MetadataImage) -> i32 {
+    let other = || Broker::reachable(image).next().map_or(-1, |(other, _)| other.id);
+    if image.is_fenced(broker.node_id()) { other() } else { broker.node_id() }
 }
 
 /// The active controller; −1 if there is none. If that one has no endpoint it is this node, which passes requests on.
@@ -451,9 +461,10 @@ fn described_partition(
     state: &PartitionState,
     partition_index: i32,
 ) -> DescribeTopicPartitionsResponsePartition {
-    let Shown { error, leader, isr, elr, offline } = Shown::of(image, state);
+    // Unlike Metadata it has no error for a partition without a leader.
+    let Shown { leader, isr, elr, offline, .. } = Shown::of(image, state);
     DescribeTopicPartitionsResponsePartition {
-        error_code: error.code(),
+        error_code: ErrorCode::None.code(),
         partition_index,
         leader_id: leader,
         leader_epoch: state.leader_epoch,

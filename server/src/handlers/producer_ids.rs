@@ -1,6 +1,7 @@
 //! InitProducerId: ids from blocks that the controller gives out for good; with a transactional id, the id and
 //! epoch that its coordinator decides on.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use engine::controller::{ControllerReply, ControllerRequest};
@@ -96,6 +97,25 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     if let Some(id) = broker.producer_ids.borrow_mut().next() {
         return Ok(id);
     }
+    let mut ids = allocate(broker).await?;
+    let id = ids.next().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+    *broker.producer_ids.borrow_mut() = ids;
+    Ok(id)
+}
+
+/// Keeps half a block at hand for ever, so that producers can begin while a cluster has no controller.
+pub async fn keep_ids_at_hand(broker: Rc<Broker>) {
+    loop {
+        let left = |ids: &Range<i64>| ids.end - ids.start;
+        let is_short = 2 * left(&broker.producer_ids.borrow()) < i64::from(limits::PRODUCER_ID_BLOCK);
+        if is_short && let Ok(ids) = allocate(&broker).await {
+            broker.producer_ids.replace(ids);
+        }
+        broker.io().sleep(limits::JANITOR_INTERVAL).await;
+    }
+}
+
+async fn allocate(broker: &Broker) -> Result<Range<i64>, ErrorCode> {
     let request = ControllerRequest::AllocateProducerIds { count: limits::PRODUCER_ID_BLOCK };
     let Some(ControllerReply::AllocateProducerIds(allocated)) = broker.core.controller(request).await else {
         return Err(ErrorCode::CoordinatorNotAvailable);
@@ -105,8 +125,5 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
         ErrorCode::RequestTimedOut => ErrorCode::CoordinatorLoadInProgress,
         error => error,
     })?;
-    let mut ids = block.first..block.first + i64::from(block.count);
-    let id = ids.next().ok_or(ErrorCode::CoordinatorLoadInProgress)?;
-    *broker.producer_ids.borrow_mut() = ids;
-    Ok(id)
+    Ok(block.first..block.first + i64::from(block.count))
 }

@@ -375,6 +375,7 @@ async fn commit_in_transaction(
         Ok(guard) => guard,
         // Clients look for the coordinator again after this one.
         Err(ErrorCode::NotEnoughReplicas) => return Ok(Err(ErrorCode::CoordinatorNotAvailable)),
+        Err(ErrorCode::NotLeaderOrFollower) => return Ok(Err(ErrorCode::NotCoordinator)),
         Err(error) => return Ok(Err(error)),
     };
     let request = coordinator::Request::Group(GroupRequest::CommitInTransaction(request));

@@ -160,6 +160,9 @@ impl Text<'_> {
         self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
         let help = "Brokers of the cluster that are registered and do not count as alive.";
         self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
+        let help =
+            "Brokers that were heard after their ports had refused connections: only a lease tells of their death.";
+        self.gauge("corelog_refusing_brokers", help, |core| &core.replication.refusing_brokers);
         let help = "1 while this node is the active controller of a cluster.";
         self.gauge("corelog_active_controller", help, |core| &core.replication.is_controller);
         let help = "The last entry of a cluster's metadata that clients see here.";

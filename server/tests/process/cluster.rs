@@ -67,12 +67,10 @@ impl Cluster {
             command.args(["--node-id", &number.to_string()]);
         }
         if !listed.is_empty() {
-            command.args([
-                "--controllers",
-                &listed.join(","),
-                "--cluster-listen",
-                &self.address(number, 14_001).to_string(),
-            ]);
+            command.args(["--controllers", &listed.join(",")]);
+        }
+        if !listed.is_empty() && !flags.contains(&"--cluster-listen") {
+            command.args(["--cluster-listen", &self.address(number, 14_001).to_string()]);
         }
         let log = File::create(self.folders[number as usize].path("log")).expect("the folder is writable");
         let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("the binary runs");
@@ -304,6 +302,53 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
     cluster.await_status(0, "a whole cluster", is_whole);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first"]);
+}
+
+#[test]
+fn a_blank_disk_that_has_had_the_last_seat_is_not_elected_before_a_replica_with_records() {
+    let mut cluster = Cluster::of_three(10, &[2, 1]);
+    cluster.kill(1);
+    cluster.produce(0, b"second");
+    cluster.await_status(0, "a short ISR", |status| status["under_replicated"] == 1);
+    cluster.lose_disk(2);
+    cluster.restart(1);
+    cluster.start(2, &["--accept-loss"]);
+    cluster.await_ready(2);
+    let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
+    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+    assert_eq!(cluster.values(0), ["first"]);
+}
+
+#[test]
+fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
+    let mut cluster = Cluster::of_three(8, &[2, 1]);
+    let (data, copy) = (cluster.folders[2].data(), cluster.folders[2].path("copy"));
+    cluster.kill(2);
+    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
+    cluster.restart(2);
+    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.produce(0, b"second");
+    cluster.lose_disk(2);
+    fs::rename(&copy, &data).expect("it is there");
+    cluster.run(&["cluster", "mark-restored", &data.display().to_string()]).expect("it is stopped");
+    cluster.restart(2);
+    cluster.await_voters(0, &["replace-disk", "2"], "[0, 1, 2]");
+    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.kill(1);
+    assert_eq!(cluster.values(0), ["first", "second"]);
+}
+
+#[test]
+fn a_voter_comes_back_under_another_address() {
+    let mut cluster = Cluster::of_three(9, &[0, 1, 2]);
+    cluster.kill(2);
+    cluster.produce(0, b"second");
+    let moved = cluster.address(3, 14_001).to_string();
+    cluster.start(2, &["--cluster-listen", &moved, "--cluster-advertise", &moved]);
+    cluster.await_ready(2);
+    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.kill(0);
+    assert_eq!(cluster.values(1), ["first", "second"]);
 }
 
 #[test]

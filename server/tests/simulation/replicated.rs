@@ -9,6 +9,7 @@ mod known;
 mod load;
 mod nemesis;
 mod router;
+mod scenarios;
 mod sharing;
 mod voters;
 

@@ -27,6 +27,7 @@
 //! | R21 | Hole = end proved, bytes of a range unreadable, epochs known from the epoch list. It costs no seat by itself. The answered end stops at the first hole; a hole is never sent or read, and matches by its epoch alone. A leader counts its own end past its own holes. |
 //! | R22 | Unclean election: only if no isr or elr member is unfenced; of any unfenced replica: isr := {it}, elr := {}, unclean epoch := its leader epoch. Whoever first sees a newer unclean epoch, in an append or in metadata, sets HW := log start and matched := 0, then goes on (R4-R7): no cut is ever below the own HW. |
 //! | R23 | *Due*: b's lease ran out, or its newer process registers. *Echo*: a heartbeat answering what the controller sent after that. An entry may fence a due b and leave it in this isr. A fenced member beside an unfenced one = pending: leader (fenced or not) and epochs stay, HW waits for the whole isr, AlterPartition is refused, unfence and registration of the fenced wait; elections go on. Settled when (a) an unfenced member echoes: the fenced leave, it leads if the leader left; (b) all others fall due: the last one's entry, its registration too, fences all, all stay. |
+//! | R24 | A leader that cannot store may ask, in the place of an AlterPartition and under its conditions, that another unfenced isr member lead. That is R16's election, which may come at any time here. |
 //!
 //! What must hold (S1 to S11, L1 to L3) is in `properties.rs`, the bounds of each run in `configs.rs`. Option Q, commit by a
 //! majority, is modelled and not built.

@@ -34,6 +34,9 @@ use crate::stats::PeerStats;
 
 /// Answers wait, and no more appends are read, while so many bytes do that the leader has not taken.
 const UNSENT_ANSWER_BYTES: usize = 1 << 20;
+/// A broker that is not reached for so long is named in the log, and again after the longer time.
+const UNREACHED: Duration = Duration::from_secs(10);
+const WARNING_PAUSE: Duration = Duration::from_mins(1);
 
 /// The body of a frame between shards.
 pub(super) enum Frame {
@@ -252,6 +255,7 @@ impl Shard {
     }
 
     async fn keep_linked(self: Rc<Shard>, link: Rc<Link>) {
+        let mut next_warning = self.io.now() + UNREACHED;
         loop {
             let (seen, began) = (link.retargeted.rings(), self.io.now());
             let Some(target) = link.target.borrow().clone() else { return drop(link.asked.take()) };
@@ -263,6 +267,21 @@ impl Shard {
             tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "a link has ended");
             if link.is_up.replace(false) {
                 self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.io.now()));
+            }
+            let is_heard = self
+                .cluster()
+                .presence
+                .contacts
+                .borrow()
+                .hears(self.io.now(), Process { broker: link.broker, incarnation: target.incarnation });
+            if is_heard || self.image().is_fenced(link.broker) {
+                next_warning = next_warning.max(self.io.now() + UNREACHED);
+            } else if let Some(error) = ended.err().filter(|_| self.io.now() >= next_warning) {
+                next_warning = self.io.now() + WARNING_PAUSE;
+                let (broker, address) = (link.broker, &target.address);
+                tracing::warn!(
+                    "broker {broker} counts as alive, and is not reached at {address} ({error}): see its --cluster-advertise"
+                );
             }
             link.outbox.clear();
             link.asked.take();

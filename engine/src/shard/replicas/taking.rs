@@ -10,7 +10,7 @@ use super::links::Upstream;
 use super::mending::Mending;
 use super::view;
 use crate::io::{BYTES_PER_COST, Pace};
-use crate::log::{PartitionId, copies};
+use crate::log::{Log, PartitionId, copies};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
@@ -94,6 +94,16 @@ impl Shard {
             Step::Cut(at) => (mend(Mending::Cut { at, or_anew: append.log_start }), None),
             Step::Empty(start) => (mend(Mending::Empty(start)), None),
             Step::Inherit(bounds) => (mend(Mending::Inherit(bounds)), None),
+            Step::Contradicts(at) => {
+                // A copy of a disk can do that, and then this log is the one to keep. Under simulated faults nothing may.
+                let (name, leader) = (&partition.name, upstream.broker());
+                let what = format!("S2: broker {leader} leads {name} without the committed records from {at} on");
+                debug_assert!(false, "{what}");
+                tracing::error!(
+                    "{what}; this replica keeps them, and does not follow. Is that one's disk a copy? See `corelog cluster mark-restored`"
+                );
+                (Next::Answer(append.refused(Hindrance::Storage)), None)
+            }
             Step::Take(from) => (Next::Again, Some(from)),
         };
         self.follow_up(partition);
@@ -108,9 +118,6 @@ impl Shard {
     fn append_copies(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> Next {
         let (mut log, home) = (partition.log.borrow_mut(), partition.home());
         assert_eq!(from, log.log_end_offset(), "{}: a follower appends at its end", partition.name);
-        if !self.takes_appends() || log.is_broken() || home.is_full() {
-            return Next::Answer(append.refused(Hindrance::Storage));
-        }
         let all =
             chunks.iter().flat_map(|chunk| batches(chunk)).map(|batch| batch.expect("a leader sends whole batches"));
         let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
@@ -123,23 +130,36 @@ impl Shard {
                 BatchView::parse(filler).expect("a filler parses")
             });
             let size = batch.total_size();
-            if !(self.journal.has_room(size) && home.has_room(size) && self.has_memory() && log.has_direct_room()) {
-                return Next::Wait(size);
+            // What a leader records on a full disk its followers do too: else no group could commit, and no transaction end.
+            let is_own = partition.is_internal() || batch.attributes().is_control();
+            let is_full = !self.takes_appends() || home.is_full();
+            if log.is_broken() || is_full && !(is_own && self.takes_own_appends()) {
+                // It may take that to make room.
+                self.give_up_before(&mut log, append.log_start);
+                return Next::Answer(append.refused(Hindrance::Storage));
+            }
+            let has_room = is_full || home.has_room(size) && self.has_memory();
+            if !(has_room && self.journal.has_room(size) && log.has_direct_room()) {
+                return if is_full { Next::Answer(append.refused(Hindrance::NotReady)) } else { Next::Wait(size) };
             }
             log.append_copy(&self.journal, &batch, append.epoch);
-            home.fill(size);
+            home.fill(if is_full { 0 } else { size });
         }
         assert_eq!(log.log_end_offset(), append.to, "{}: an append ends where it says", partition.name);
         Next::Again
     }
 
-    /// R19: gives up what the leader has, once that is durable here. Until then the leader is to say it again.
-    fn follow_start(&self, partition: &Partition, append: &Append) -> Next {
-        let mut log = partition.log.borrow_mut();
-        let start = append.log_start.min(log.committed_end());
+    fn give_up_before(&self, log: &mut Log, start: i64) {
+        let start = start.min(log.committed_end());
         if start > log.start_to_be() && self.takes_log_starts() && !self.failure.is_set() {
             log.advance_start(&self.journal, start);
         }
+    }
+
+    /// R19: gives up what the leader has, once that is durable here. Until then the leader is to say it again.
+    fn follow_start(&self, partition: &Partition, append: &Append) -> Next {
+        let mut log = partition.log.borrow_mut();
+        self.give_up_before(&mut log, append.log_start);
         if log.start_to_be() < append.log_start && append.is_empty() {
             Next::Answer(append.refused(Hindrance::NotReady))
         } else {

@@ -249,6 +249,7 @@ impl Broker {
                     }
                 }
                 step @ (Step::Empty(_) | Step::Inherit(_)) => unreachable!("nothing is given up here: {step:?}"),
+                Step::Contradicts(at) => panic!("S2: no cut at {at}, below the high watermark"),
                 Step::Answer(answer) => return Some(answer),
                 Step::Done => {
                     judge.on_event(partition, self.id, replica, log);
@@ -273,7 +274,7 @@ impl Broker {
         for (partition, (_, replica)) in &mut self.running.as_mut().expect("it runs").replicas {
             let log = &mut self.disk.logs[*partition];
             if std::mem::replace(&mut log.durable, log.records.len()) < log.records.len() {
-                replica.on_durable(log.view());
+                replica.on_durable(net.now, log.view());
                 judge.on_event(*partition, self.id, replica, log);
             }
             log.checkpointed = if is_checkpoint { replica.committed() } else { log.checkpointed };

@@ -49,10 +49,12 @@ pub(super) struct Clients {
     topics: Vec<Topic>,
     /// The fewest replicas that a partition is given, and the most.
     pub factors: (u64, u64),
-    min_insync: u64,
+    pub min_insync: Cell<u64>,
     pause_ms: u64,
     /// Whether a disk may be lost, or an older one come back.
     pub loses_disks: bool,
+    /// Whether anybody moves partitions and changes voters.
+    pub administrates: Cell<bool>,
     changes_voters: bool,
     pub voter_changes: Cell<u64>,
     pub known: RefCell<Known>,
@@ -77,10 +79,11 @@ impl Clients {
             addresses,
             topics: topics.to_vec(),
             factors,
-            min_insync: chance.between(1, 2),
+            min_insync: Cell::new(chance.between(1, 2)),
             pause_ms: *chance.pick(&[100, 400]),
             loses_disks: factors.0 > 1 && chance.one_in(2),
             changes_voters: !chance.one_in(3),
+            administrates: Cell::new(true),
             voter_changes: Cell::new(0),
             known: RefCell::default(),
             given: RefCell::default(),
@@ -105,8 +108,10 @@ impl Clients {
                 router.back_off().await;
             }
         }
-        self.run(&io, administrate);
-        if self.changes_voters {
+        if self.administrates.get() {
+            self.run(&io, administrate);
+        }
+        if self.administrates.get() && self.changes_voters {
             self.run(&io, voters::change);
         }
         for place in self.places().into_iter().filter(|place| place.0 != Topic::Atomic) {
@@ -160,7 +165,7 @@ impl Clients {
             "short" => &[("retention.bytes", "8000")],
             _ => &[],
         };
-        let min_insync = if name == "risky" { 1 } else { self.min_insync }.to_string();
+        let min_insync = if name == "risky" { 1 } else { self.min_insync.get() }.to_string();
         let all = [
             ("min.insync.replicas", &*min_insync),
             ("segment.ms", "500"),
@@ -356,7 +361,7 @@ pub(super) fn records_of(batch: &BatchView<'_>) -> Vec<(i64, Record)> {
     records.map(|it| (at(it.offset_delta), (number(it.key.expect("a key")), it.value.map(number)))).collect()
 }
 
-async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
+pub(super) async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
     let partitions = vec![ListOffsetsPartition { partition_index: place.1, timestamp: -2, ..Default::default() }];
     let request = ListOffsetsRequest {
         replica_id: -1,
@@ -457,8 +462,17 @@ async fn administrate(clients: Rc<Clients>, mut router: Router) {
 async fn delete_records(clients: &Clients, router: &mut Router, place: Place) -> Result<(), Lost> {
     // All, or up to the middle of some batch.
     let offset = (clients.known.borrow().end(place) - router.chance.below(20) as i64).max(0);
-    let partitions =
-        vec![DeleteRecordsPartition { partition_index: place.1, offset: *router.chance.pick(&[-1, offset, offset]) }];
+    let offset = *router.chance.pick(&[-1, offset, offset]);
+    delete_before(clients, router, place, offset).await
+}
+
+pub(super) async fn delete_before(
+    clients: &Clients,
+    router: &mut Router,
+    place: Place,
+    offset: i64,
+) -> Result<(), Lost> {
+    let partitions = vec![DeleteRecordsPartition { partition_index: place.1, offset }];
     let request = DeleteRecordsRequest {
         topics: vec![DeleteRecordsTopic { name: place.0.name().into(), partitions }],
         timeout_ms: 2_000,

@@ -1,0 +1,101 @@
+//! What chance does not reach, or what no judge of a seed would see.
+
+use std::rc::Rc;
+
+use engine::io::sim::{CrashKind, Faults, World};
+
+use super::known::{Place, Topic};
+use super::load::{self, Clients};
+use super::nemesis::Nemesis;
+use super::{addresses, cluster_of, layout, ms, sweep};
+use crate::chance::Chance;
+use crate::cluster::Cluster;
+
+const KEPT: Place = (Topic::Kept, 0);
+
+/// Three brokers with three replicas of those topics, two of which have to be in sync, under load. Nothing fails by itself, and
+/// nobody moves partitions.
+fn with_three(controllers: usize, topics: &[Topic], test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>)) {
+    crate::show_log();
+    let mut chance = Chance::new(1, 0);
+    let cluster = cluster_of(World::new(1, Faults::none()), (0..3).map(|_| layout(&mut chance)).collect());
+    cluster.tie_together(controllers);
+    let clients = Clients::new(1, addresses(&cluster), topics, (3, 3), &mut chance);
+    clients.administrates.set(false);
+    clients.min_insync.set(2);
+    let mut nemesis = Nemesis::new(&cluster, &clients, chance);
+    nemesis.begin();
+    cluster.world.run_for(ms(3_000));
+    test(&cluster, &clients, &mut nemesis);
+    nemesis.peace();
+    sweep(&cluster, &clients);
+}
+
+#[test]
+fn a_leader_whose_disk_is_full_hands_over() {
+    with_three(3, &[Topic::Kept], |cluster, clients, nemesis| {
+        let end = || clients.known.borrow().end(KEPT);
+        // One of them is the preferred leader.
+        for broker in cluster.brokers() {
+            broker.fill_disks(None, 0);
+            cluster.world.run_for(ms(8_000));
+            let before = end();
+            assert!(cluster.world.run_until(ms(5_000), || end() > before + 20), "{}", nemesis.state());
+            broker.give_room();
+            cluster.world.run_for(ms(15_000));
+        }
+    });
+}
+
+#[test]
+fn groups_commit_while_all_disks_are_full() {
+    with_three(3, &[Topic::Atomic, Topic::Kept], |cluster, clients, nemesis| {
+        // Producers leave a fiftieth of a disk.
+        for broker in cluster.brokers() {
+            cluster.world.put_file(broker.broker, "/data/of-others".as_ref(), &vec![0; 50 << 20]);
+            broker.fill_disks(None, 1 << 20);
+        }
+        cluster.world.run_for(ms(5_000));
+        let progress = || (clients.known.borrow().end(KEPT), clients.members.groups.borrow().counts().0);
+        let (end, commits) = progress();
+        assert!(cluster.world.run_until(ms(20_000), || progress().1 > commits + 20), "{}", nemesis.state());
+        assert_eq!(progress().0, end, "producers are refused");
+    });
+}
+
+#[test]
+fn a_leader_that_starts_with_too_few_in_sync_knows_what_was_committed() {
+    with_three(1, &[Topic::Short], |cluster, clients, nemesis| {
+        let place = (Topic::Short, 0);
+        cluster.brokers()[1..].iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
+        cluster.world.run_for(ms(5_000));
+        let committed = clients.known.borrow().end(place);
+        cluster.world.stop(cluster.broker);
+        assert!(cluster.world.run_until(ms(30_000), || !cluster.is_running()), "it does not stop");
+        cluster.start(2, false);
+        cluster.world.run_for(ms(10_000));
+        assert_eq!(clients.known.borrow().end(place), committed, "nothing is committed any more");
+        let clients = clients.clone();
+        let start = cluster.world.block_on(cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            while router.refresh().await.is_err() {}
+            load::delete_before(&clients, &mut router, place, committed).await.ok();
+            load::start_of(&mut router, place).await.ok()
+        });
+        assert!(start >= Some(committed), "it begins at {start:?}, and not at {committed}: {}", nemesis.state());
+    });
+}
+
+#[test]
+fn a_copy_of_a_running_brokers_disk_has_no_seat() {
+    with_three(3, &[Topic::Kept], |cluster, _, _| {
+        let [copied, voter, _] = cluster.brokers() else { unreachable!("there are three") };
+        copied.copy_disk();
+        cluster.world.run_for(ms(70_000));
+        // All keep their seats, and whoever returns first leads.
+        cluster.brokers().iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
+        copied.go_back_to_copy();
+        [copied, voter].into_iter().for_each(|broker| broker.start(1, false));
+        cluster.world.run_for(ms(10_000));
+    });
+}

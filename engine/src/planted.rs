@@ -16,6 +16,8 @@ pub enum Bug {
     BoundsNotCheckpointed,
     /// A batch with the sequence of one in a transaction that has ended is answered as its repetition.
     RepeatsEndedTransaction,
+    /// Keep-alives that have waited while the process stood still count as if they were new.
+    WaitingKeepAliveCounts,
     /// A compacted replica goes on with its log after an unclean election (K10).
     HolesKeptAcrossUnclean,
     /// acks=all is answered when the leader has the batch.

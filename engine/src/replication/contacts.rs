@@ -10,13 +10,26 @@ use super::Process;
 use crate::io::Instant;
 use crate::protocol::Uuid;
 
+/// After a silence a broker counts as heard when its keep-alives have come for this part of a lease. The first ones may have waited in a
+/// socket while this process stood still, with fences behind them; on a new connection fences come only as answers.
+const PART_TO_SETTLE: u32 = 4;
+
+/// What has come of one process.
+#[derive(Debug, Clone, Copy)]
+struct Heard {
+    incarnation: Uuid,
+    last: Instant,
+    /// A keep-alive counts from then on.
+    settles: Instant,
+}
+
 /// See the module. Its instants must go on while the machine is suspended.
 #[derive(Debug)]
 pub struct Contacts {
     lease: Duration,
     controller_until: Instant,
-    /// Each broker's last keep-alive.
-    heard: BTreeMap<i32, (Uuid, Instant)>,
+    /// By broker.
+    heard: BTreeMap<i32, Heard>,
 }
 
 impl Contacts {
@@ -33,7 +46,12 @@ impl Contacts {
 
     /// A keep-alive has come: its sender has told all fences that it knew of.
     pub fn on_keep_alive(&mut self, now: Instant, from: Process) {
-        self.heard.insert(from.broker, (from.incarnation, now));
+        let settles = match self.of(from) {
+            Some(heard) if now.since(heard.last) < self.lease => heard.settles,
+            Some(_) if !planted!(WaitingKeepAliveCounts) => now + self.lease / PART_TO_SETTLE,
+            _ => now,
+        };
+        self.heard.insert(from.broker, Heard { incarnation: from.incarnation, last: now, settles });
     }
 
     /// Whether no controller can have found this broker's lease run out.
@@ -43,7 +61,30 @@ impl Contacts {
 
     /// Whether that very process was heard within the lease. Another one of its broker may not know whom it has followed.
     pub fn hears(&self, now: Instant, process: Process) -> bool {
-        let heard = self.heard.get(&process.broker);
-        heard.is_some_and(|(incarnation, at)| *incarnation == process.incarnation && now.since(*at) < self.lease)
+        self.of(process).is_some_and(|heard| heard.last >= heard.settles && now.since(heard.last) < self.lease)
+    }
+
+    fn of(&self, process: Process) -> Option<Heard> {
+        self.heard.get(&process.broker).copied().filter(|heard| heard.incarnation == process.incarnation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alives_that_may_have_waited_do_not_count() {
+        let (mut contacts, from) =
+            (Contacts::new(Duration::from_secs(2)), Process { broker: 1, incarnation: Uuid::default() });
+        let mut hears_after = |ms| {
+            let now = Instant::default() + Duration::from_millis(ms);
+            contacts.on_keep_alive(now, from);
+            contacts.hears(now, from)
+        };
+        assert_eq!(
+            [0, 1_999, 8_000, 8_001, 8_499, 8_500].map(&mut hears_after),
+            [true, true, false, false, false, true]
+        );
     }
 }

@@ -374,7 +374,8 @@ pub async fn describe_topic_partitions(broker: &Broker, call: &Call) -> Result<A
     let request: DescribeTopicPartitionsRequest<'_> = call.decode()?;
     let image = broker.image();
     let mut page = Page { broker, call, left: 0, topics: Vec::new(), next: None };
-    if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0) {
+    let is_named = |name: &str| request.topics.is_empty() || request.topics.iter().any(|topic| *topic.name == *name);
+    if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0 || !is_named(&cursor.topic_name)) {
         request.topics.iter().for_each(|topic| page.add_refused(&topic.name, ErrorCode::InvalidRequest));
         return call.answer(&DescribeTopicPartitionsResponse { topics: page.topics, ..Default::default() });
     }

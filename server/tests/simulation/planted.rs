@@ -136,3 +136,10 @@ fn planted_bugs_are_found() {
     drop(std::panic::take_hook());
     assert!(missed.is_empty(), "not found in {seeds} seeds: {missed:?}");
 }
+
+#[test]
+#[should_panic(expected = "right: NotCoordinator")]
+fn planted_trust_in_keep_alives_that_have_waited_is_found() {
+    plant(Some(Bug::WaitingKeepAliveCounts));
+    crate::replicated::wake_a_coordinator();
+}

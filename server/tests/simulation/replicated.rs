@@ -31,6 +31,8 @@ use known::Topic;
 use load::Clients;
 use nemesis::Nemesis;
 pub(crate) use router::Router;
+#[cfg(feature = "planted")]
+pub(crate) use scenarios::wake_a_coordinator;
 
 /// Each seed acknowledges at least so many records; with transactions, of these.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;

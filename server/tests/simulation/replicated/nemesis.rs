@@ -141,14 +141,7 @@ impl<'a> Nemesis<'a> {
                     || why.contains("older copy")
             };
             let (id, failures) = (broker.node_id, broker.take_failures());
-            let files = || self.cluster.world.files(broker.broker);
-            assert_eq!(
-                failures.iter().find(|why| !is_of_disk(why)),
-                None,
-                "broker {id}, after {:?} {:?}",
-                self.tally,
-                files().iter().filter(|f| f.0.to_string_lossy().contains("@j")).collect::<Vec<_>>()
-            );
+            assert_eq!(failures.iter().find(|why| !is_of_disk(why)), None, "broker {id}, after {:?}", self.tally);
             broker.start(self.chance.between(1, 3) as usize, false);
             self.starts += 1;
         }

@@ -3,12 +3,15 @@
 use std::rc::Rc;
 
 use engine::io::sim::{CrashKind, Faults, World};
+use engine::protocol::ErrorCode;
+use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 
 use super::known::{Place, Topic};
 use super::load::{self, Clients};
 use super::nemesis::Nemesis;
-use super::{addresses, cluster_of, layout, ms, sweep};
+use super::{Router, addresses, cluster_of, layout, ms, sweep};
 use crate::chance::Chance;
+use crate::clients::error;
 use crate::cluster::Cluster;
 
 const KEPT: Place = (Topic::Kept, 0);
@@ -98,4 +101,47 @@ fn a_copy_of_a_running_brokers_disk_has_no_seat() {
         [copied, voter].into_iter().for_each(|broker| broker.start(1, false));
         cluster.world.run_for(ms(10_000));
     });
+}
+
+/// Others have taken its place, so that what it knows of groups and transactions is old. Java's producer ends for good if it is told
+/// by that that there is nothing to commit.
+pub(crate) fn wake_a_coordinator() {
+    async fn ask(router: &mut Router, coordinator: i32) -> ErrorCode {
+        let request = OffsetFetchRequest { group_id: "idle".into(), topics: None, ..Default::default() };
+        let answer = router.ask(coordinator, request, 7).await.ok().expect("it answers");
+        error(answer.message::<OffsetFetchResponse<'_>>().error_code)
+    }
+    with_three(3, &[Topic::Kept], |cluster, clients, _| {
+        for _ in 0..2 {
+            let clients = clients.clone();
+            let (mut router, coordinator) = cluster.world.block_on(cluster.clients, move |io| async move {
+                let mut router = clients.router(io, 0);
+                loop {
+                    if let Ok(coordinator) = router.coordinator(0, "idle").await
+                        && ask(&mut router, coordinator).await == ErrorCode::None
+                    {
+                        return (router, coordinator);
+                    }
+                    router.back_off().await;
+                }
+            });
+            let paused = cluster.brokers().iter().find(|it| it.node_id == coordinator).expect("it is one of them");
+            cluster.world.pause(paused.broker, ms(6_000));
+            // Keep-alives wait in its sockets, and the news is late.
+            cluster.world.run_for(ms(1_000));
+            let others = cluster.brokers().iter().filter(|it| it.node_id != coordinator);
+            others.for_each(|other| cluster.world.cut(other.broker, paused.broker));
+            cluster.world.run_for(ms(5_050));
+            let told =
+                cluster.world.block_on(cluster.clients, move |_| async move { ask(&mut router, coordinator).await });
+            assert_eq!(told, ErrorCode::NotCoordinator);
+            cluster.world.heal();
+            cluster.world.run_for(ms(10_000));
+        }
+    });
+}
+
+#[test]
+fn a_coordinator_that_wakes_does_not_answer_by_what_it_knew() {
+    wake_a_coordinator();
 }

@@ -88,7 +88,7 @@ start() {
         command=("${BROKER:-$root/target/release/corelog}" --node-id "$id" --controllers "$(joined "${voters[@]}")"
             --cluster-listen "127.0.0.1:$(port "$id" 1)" --listen "127.0.0.1:$(port "$id")"
             --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --metrics "127.0.0.1:$(port "$id" 2)")
-        ! grep -qx "$id" "$dir/controllers" || command+=(--controller-listen "127.0.0.1:$(port "$id" 3)")
+        ! grep -qx "$id" "$dir/controllers" || command+=(--controller-listen "${CLUSTER_HOST:-127.0.0.1}:$(port "$id" 3)")
         [ "$id" -lt 3000 ] || command+=(--roles controller)
         [ "$id" -ge 3000 ] || [ -z "${racks[$id]:-}" ] || command+=(--rack "${racks[$id]}")
         for number in $(seq 0 $((${CLUSTER_LOGDIRS:-1} - 1))); do command+=(--data-dir "$dir/$id/data$number"); done

@@ -108,7 +108,7 @@ fn a_copy_of_a_running_brokers_disk_has_no_seat() {
 pub(crate) fn wake_a_coordinator() {
     async fn ask(router: &mut Router, coordinator: i32) -> ErrorCode {
         let request = OffsetFetchRequest { group_id: "idle".into(), topics: None, ..Default::default() };
-        let answer = router.ask(coordinator, request, 7).await.ok().expect("it answers");
+        let answer = router.ask(coordinator, request, 7).await.expect("it answers");
         error(answer.message::<OffsetFetchResponse<'_>>().error_code)
     }
     with_three(3, &[Topic::Kept], |cluster, clients, _| {

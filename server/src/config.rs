@@ -324,6 +324,7 @@ impl Serve {
     }
 
     /// A container's name may be known only once its process runs.
+    #[expect(clippy::disallowed_methods, reason = "it waits before there is a core with an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
         let waits = self.waits_for_names && self.controllers.is_some() && host_and_port(address).is_some();
         loop {
@@ -331,7 +332,7 @@ impl Serve {
                 Err(_) if waits => tracing::warn!("the name in {address} is not known; this node waits until it is"),
                 resolved => return resolved,
             }
-            std::thread::park_timeout(NAME_PAUSE);
+            std::thread::sleep(NAME_PAUSE);
         }
     }
 

@@ -275,12 +275,23 @@ fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back(
     assert_eq!(cluster.values(1), ["first", "second"]);
 }
 
-#[test]
-fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
-    let mut cluster = Cluster::of_three(4, &[2, 1]);
+/// Node 2 has the last seat, and a second record that node 1, which is down, lacks.
+fn with_last_seat(name: u8) -> Cluster {
+    let mut cluster = Cluster::of_three(name, &[2, 1]);
     cluster.kill(1);
     cluster.produce(0, b"second");
     cluster.await_status(0, "a short ISR", |status| status["under_replicated"] == 1);
+    cluster
+}
+
+fn elect_uncleanly(cluster: &Cluster) {
+    let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
+    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+}
+
+#[test]
+fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
+    let mut cluster = with_last_seat(4);
     cluster.kill(2);
     cluster.restart(1);
     cluster.await_status(0, "a leaderless partition", |status| status["leaderless"] == 1);
@@ -293,8 +304,7 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
     cluster.lose_disk(2);
     assert_eq!(cluster.leader(0), None);
 
-    let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
-    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+    elect_uncleanly(&cluster);
     assert_eq!(cluster.values(0), ["first"]);
     // What the old disk has beyond that is void.
     fs::rename(&unmounted, &data).expect("it is there");
@@ -306,16 +316,12 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
 
 #[test]
 fn a_blank_disk_that_has_had_the_last_seat_is_not_elected_before_a_replica_with_records() {
-    let mut cluster = Cluster::of_three(10, &[2, 1]);
-    cluster.kill(1);
-    cluster.produce(0, b"second");
-    cluster.await_status(0, "a short ISR", |status| status["under_replicated"] == 1);
+    let mut cluster = with_last_seat(10);
     cluster.lose_disk(2);
     cluster.restart(1);
     cluster.start(2, &["--accept-loss"]);
     cluster.await_ready(2);
-    let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
-    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+    elect_uncleanly(&cluster);
     assert_eq!(cluster.values(0), ["first"]);
 }
 

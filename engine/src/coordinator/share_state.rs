@@ -322,7 +322,7 @@ impl ShareCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         key: &SharePartitionKey,
-        change: Change,
+        mut change: Change,
     ) -> Result<(), ShareRefusal> {
         check_index(key)?;
         let known = self.states.get(key).ok_or(WRITE_UNINITIALIZED)?;
@@ -335,6 +335,10 @@ impl ShareCoordinator {
         check_exists(context, key)?;
         if change.batches.iter().any(|batch| !batch.is_range()) {
             return Err(NO_RANGE);
+        }
+        // A write that had to be sent again comes after later ones, and what was done below their start is forgotten.
+        if change.state_epoch <= known.state_epoch {
+            change.start_offset = change.start_offset.max(known.start_offset);
         }
         // A batch cuts another one in three at most; what comes of many is looked at.
         let is_large = |known: &[Batch]| {

@@ -150,6 +150,17 @@ fn states_are_begun_changed_and_read_and_survive_restarts() {
 }
 
 #[test]
+fn a_write_that_is_overtaken_does_not_bring_accepted_records_back() {
+    let mut bench = Bench::new(500);
+    assert_eq!((bench.initialize(1, 0), bench.write(0, 0, 0, 9)), (Ok(()), Ok(())));
+    assert_eq!((bench.write(0, 10, 20, 29), bench.write(0, 0, 10, 19)), (Ok(()), Ok(())));
+    let read = bench.read(1).expect("it is there");
+    let accepted: Vec<_> = read.batches.iter().map(|batch| batch.first_offset..=batch.last_offset).collect();
+    assert_eq!((read.start_offset, accepted), (10, vec![10..=29]));
+    assert_eq!(bench.restarted().states, bench.machine.states);
+}
+
+#[test]
 fn older_epochs_are_fenced() {
     let mut bench = Bench::new(500);
     bench.initialize(1, 0).expect("it is begun");

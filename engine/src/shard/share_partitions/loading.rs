@@ -47,6 +47,7 @@ impl Shard {
             ShareReply::Read(result) => result.map_err(|refusal| refusal.0)?,
             other => unreachable!("a coordinator answers what it is asked, not {other:?}"),
         };
+        tracing::debug!(partition = %id, group, leader_epoch, ?read, "a share partition is read");
         let start = match read.start_offset {
             ..0 => self.first_share_offset(id, group).await?,
             known => known,

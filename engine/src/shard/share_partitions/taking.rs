@@ -13,6 +13,8 @@ use crate::sharing::partition::{Refusal, Write};
 
 const NOT_HOSTED: ShareRefused =
     ShareRefused(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");
+const NOT_LEADER: ShareRefused =
+    ShareRefused(ErrorCode::NotLeaderOrFollower, "The share partition has been given up since.");
 const NOT_LOADED: ShareRefused =
     ShareRefused(ErrorCode::InvalidRecordState, "The share partition is not loaded: nothing of it is acquired.");
 const NOT_AVAILABLE: ShareRefused =
@@ -102,6 +104,10 @@ impl Shard {
         load: u64,
         write: Write,
     ) -> Result<(), ShareRefused> {
+        // Else it could be written in a later epoch of this leader than it was decided in.
+        if self.shares.with(id, &group, |entry| entry.load) != Some(load) {
+            return Err(NOT_LEADER);
+        }
         let leader_epoch = self.partitions.borrow().get(&id).map_or(UNKNOWN, |partition| partition.leader_epoch());
         let action = || ShareAction::Write {
             state_epoch: write.state_epoch,
@@ -114,6 +120,7 @@ impl Shard {
             Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
             Err(error) => Err(ShareRefused(error, NOT_AVAILABLE.1)),
         };
+        tracing::debug!(partition = %id, group, leader_epoch, ?write, ?result, "a change of a share partition");
         let ended = self.shares.with(id, &group, |entry| {
             let State::Active(machine) = &mut entry.state else { return false };
             if entry.load != load {

@@ -11,6 +11,7 @@ use super::request::{
 use super::{Context, describe, placement};
 use crate::coordinator::Kind;
 use crate::limits::INTERNAL_PARTITIONS;
+use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::configs::topic_configs;
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
@@ -120,6 +121,11 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
     results
 }
 
+/// What a topic with so many replicas gets unless it says otherwise: acknowledged by all must mean more than one where there are three.
+pub(super) fn default_min_insync(replication_factor: usize) -> Option<String> {
+    (replication_factor >= 3).then(|| "2".to_owned())
+}
+
 fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
@@ -131,9 +137,8 @@ fn create_one(
     let replicas = placement::of_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
     room.take(&topic.name, replicas.len())?;
-    // Acknowledged by all must mean more than one where there are three.
-    if replication_factor >= 3 {
-        settings.entry("min.insync.replicas".to_owned()).or_insert_with(|| "2".to_owned());
+    if let Some(least) = default_min_insync(replication_factor) {
+        settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(least);
     }
     let configs = describe::topic_entries(&settings, &context.image.broker_values(context.settings));
     let id = if validate_only { Uuid::ZERO } else { new_id(context) };

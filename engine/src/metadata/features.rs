@@ -64,8 +64,8 @@ pub(crate) fn own_profile(controller_endpoint: Option<Endpoint>) -> Profile {
 
 /// A finalised level that this build cannot run with, and its feature.
 pub(crate) fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
-    let supports = |name, level| find(name).map_or(level == 0, |feature| (feature.min..=feature.max).contains(&level));
-    image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !supports(name, *level))
+    let own = own_profile(None);
+    image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !own.supports(name, *level))
 }
 
 /// The level of a feature that is in force; 0 if there is no such feature.

@@ -253,6 +253,10 @@ impl Active {
         }
         let changes_voters = records.iter().any(|record| matches!(record, MetadataRecord::Voter { .. }));
         (draft.data.len() + bytes.len() <= ENTRY_BYTES && !(changes_voters && draft.changes_voters)).then(|| {
+            let is_of_roles = |record: &&MetadataRecord| {
+                matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStanding { .. })
+            };
+            records.iter().filter(is_of_roles).for_each(|record| tracing::debug!(?record, "a change is proposed"));
             draft.changes_voters |= changes_voters;
             draft.data.extend_from_slice(&bytes);
             draft.controller = after;

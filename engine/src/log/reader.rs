@@ -107,7 +107,7 @@ impl OpenSegments {
         }))
     }
 
-    /// Forgets the segments of a partition whose topic is gone.
+    /// Forgets the segments of a partition: its topic is gone, or it has other runs.
     pub(crate) fn forget(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
     }

@@ -1,28 +1,75 @@
-//! A damaged run, written again from another replica's batches.
+//! Damage in a segment, written again from another replica's batches.
 //!
-//! The invariant: only bytes of the run's length and checksum are written. So nobody has to ask in which epoch the other replica is,
-//! nor whether it is in sync, and a crash in the midst leaves the run no worse than it was. Where compaction has made the two differ,
-//! or the run's entry in the index is damaged too, there is no repair.
+//! The invariant: only the bytes that were there are written, so that a crash in the midst leaves the segment no worse than it was.
+//! Those of a run are known by its length and checksum. Where the index has lost these too, they are known by offset and leader
+//! epoch, unless the log is compacted there: one leader has written all of an epoch. So nobody has to ask whether the other replica is
+//! in sync. Where compaction has made the two differ, there is no repair.
 
 use std::io;
+use std::ops::Range;
 
 use super::drain::{self, SharedLog};
 use super::offset_index::{self, Run};
+use super::partition_log::Log;
 use super::places::Places;
 use super::reader::{self, OpenSegments};
 use super::segment::{self, ActiveSegment, Segment};
 use crate::io::buffer::{Buffer, round_down, round_up};
 use crate::io::{File, Io, OpenMode};
+use crate::record::batch::batches;
 
 /// What a look at the run of an offset has found.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
     /// It is as it was written.
-    Whole(Run),
+    Whole,
     /// It is not.
-    Damaged(Run),
+    Damaged(Extent),
     /// Nobody knows what was there.
-    NoRun,
+    Unknown,
+}
+
+/// A run, or a hole: what lies between two runs of an index that was made again from damaged batches.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The offsets that it has.
+    pub offsets: Range<i64>,
+    /// Where it lies in its segment.
+    pub positions: Range<u64>,
+    /// CRC-32C over all of a run; `None` of a hole.
+    pub crc: Option<u32>,
+}
+
+impl Extent {
+    /// Its length in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.positions.end - self.positions.start
+    }
+
+    /// Whether these are all bytes of the run, or the first batches of the hole.
+    fn has_held(&self, bytes: &[u8], log: &Log) -> bool {
+        if let Some(crc) = self.crc {
+            return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
+        }
+        let end = batches(bytes).try_fold(self.offsets.start, |next, batch| {
+            let batch = batch.ok().filter(|batch| batch.crc_ok() && batch.base_offset() == next)?;
+            let has_all = i64::from(batch.record_count()) == batch.last_offset() + 1 - next;
+            let is_own = log.leader_epochs().epoch_of(next) == Some(batch.partition_leader_epoch());
+            (has_all && batch.delete_horizon_ms().is_none() && is_own).then(|| batch.last_offset() + 1)
+        });
+        // Offsets and bytes end together.
+        let ends_alike = end.is_some_and(|end| end.cmp(&self.offsets.end) == (bytes.len() as u64).cmp(&self.bytes()));
+        ends_alike && (1..=self.bytes()).contains(&(bytes.len() as u64))
+    }
+}
+
+/// An extent in its segment.
+struct Located {
+    segment: Segment,
+    /// `None` if it is gone.
+    file: Option<File>,
+    run: Option<Run>,
+    extent: Extent,
 }
 
 /// Looks at the run that holds `offset`.
@@ -31,30 +78,52 @@ pub(crate) enum Finding {
 /// If its segment cannot be opened, or there is a lack of something.
 pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Finding> {
     let _permit = opened.permit_for(io, log).await?;
-    let Some((_, file, run)) = find(io, log, offset).await? else { return Ok(Finding::NoRun) };
-    let is_whole = match file {
-        Some(file) => reader::check_runs(io, &file, &[run]).await?[0],
-        None => false,
-    };
-    Ok(if is_whole { Finding::Whole(run) } else { Finding::Damaged(run) })
+    let Some(Located { file, run, extent, .. }) = find(io, log, offset).await? else { return Ok(Finding::Unknown) };
+    Ok(match file.zip(run) {
+        Some((file, run)) if reader::check_runs(io, &file, &[run]).await?[0] => Finding::Whole,
+        _ => Finding::Damaged(extent),
+    })
 }
 
-/// The run that holds `offset`, with its segment, and the file of that unless it is gone.
-async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<(Segment, Option<File>, Run)>> {
+async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Located>> {
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
+    let segment = disk.segment;
     let (file, runs) = match disk.files(io).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let dir = log.borrow().dir().clone();
-            let closed = segment::load_index(io, &dir, &disk.segment).await?;
-            (None, closed.into_iter().chain(disk.segment.open_run).collect())
+            let closed = segment::load_index(io, &dir, &segment).await?;
+            (None, closed.into_iter().chain(segment.open_run).collect())
         }
         files => files.map(|(file, runs)| (Some(file), runs))?,
     };
-    let run = runs.get(offset_index::find(&runs, offset)).filter(|run| run.base_offset <= offset);
-    Ok(run.map(|run| (disk.segment, file, *run)))
+    let (before, after) = runs.split_at(offset_index::find(&runs, offset).min(runs.len()));
+    let run = after.first().copied().filter(|run| run.base_offset <= offset);
+    let extent = match run {
+        Some(run) => Some(Extent {
+            offsets: run.base_offset..run.end_offset,
+            positions: run.position..run.end_position(),
+            crc: Some(run.crc),
+        }),
+        None => hole_between(&log.borrow(), &segment, before.last(), after.first()),
+    };
+    let extent = extent.filter(|extent| extent.offsets.contains(&offset));
+    Ok(extent.map(|extent| Located { segment, file, run, extent }))
 }
 
-/// Writes `bytes` durably in the place of the run that holds `offset`, if they are what that held. Gives whether they are.
+/// `None` unless it has had a batch for each of its offsets.
+fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Option<&Run>) -> Option<Extent> {
+    let (from, start) = before.map_or((segment.base_offset, 0), |run| (run.end_offset, run.end_position()));
+    let (to, end) = after.map_or((segment.end_offset, segment.size), |run| (run.base_offset, run.position));
+    let is_compacted = segment.generation > 0 || from < log.bounds().holes;
+    let lacks_some = log.damage_at(from).is_some() || log.damage_above(from) < to;
+    (start < end && !is_compacted && !lacks_some).then_some(Extent {
+        offsets: from..to,
+        positions: start..end,
+        crc: None,
+    })
+}
+
+/// Writes `bytes` durably at the beginning of the extent that holds `offset`, if they are what was there. Gives whether they are.
 ///
 /// # Errors
 /// If the disk fails, or there is a lack of something.
@@ -74,10 +143,11 @@ pub(crate) async fn rewrite(
 
 async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64, bytes: &[u8]) -> io::Result<bool> {
     let _permit = opened.permit_for(io, log).await?;
-    let is_this = |run: &Run| run.length as usize == bytes.len() && crc32c::crc32c(bytes) == run.crc;
-    let Some((segment, _, run)) = find(io, log, offset).await?.filter(|(.., run)| is_this(run)) else {
+    let Some(Located { segment, extent, .. }) = find(io, log, offset).await? else { return Ok(false) };
+    if !extent.has_held(bytes, &log.borrow()) {
         return Ok(false);
-    };
+    }
+    let (position, end_position) = (extent.positions.start, extent.positions.start + bytes.len() as u64);
     // A deleted topic's names may be those of the next one.
     let is_there = || log.borrow().misses(segment.name());
     let path = segment.log_path(log.borrow().dir());
@@ -86,22 +156,35 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
         Some(file) => file,
         None => segment::open_alone(io, &path, OpenMode::Create).await?,
     };
-    let (start, end) = (round_down(run.position as usize), round_up(run.end_position() as usize));
+    let (start, end) = (round_down(position as usize), round_up(end_position as usize));
     let (length, mut blocks) = (file.len().await?, vec![0; end - start]);
     let (around, _) = file.read_around_faults(io, start as u64, end - start).await?;
     if !is_there() {
         return Ok(false);
     }
     blocks[..around.len()].copy_from_slice(&around);
-    blocks[run.position as usize - start..][..bytes.len()].copy_from_slice(bytes);
-    with_active(log, &segment, |active| active.on_rewritten(run.position, bytes));
+    blocks[position as usize - start..][..bytes.len()].copy_from_slice(bytes);
+    with_active(log, &segment, |active| active.on_rewritten(position, bytes));
     file.write_at(start as u64, Buffer::copy_of(&blocks).freeze()).await?;
     if length < end as u64 {
-        file.truncate(length.max(run.end_position())).await?;
+        file.truncate(length.max(end_position)).await?;
     }
     file.sync().await?;
     log.borrow_mut().repairs += 1;
+    if extent.crc.is_none() {
+        forget_hole(io, opened, log, &segment).await?;
+    }
     Ok(true)
+}
+
+/// Whoever has the segment's runs in memory finds them anew.
+async fn forget_hole(io: &Io, opened: &OpenSegments, log: &SharedLog, segment: &Segment) -> io::Result<()> {
+    opened.forget(log.borrow().id);
+    let known = with_active(log, segment, |active| active.runs.iter().copied().map(Some).collect::<Vec<_>>());
+    let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };
+    let runs = segment::rebuild_index(io, &dir, segment, &known).await?;
+    with_active(log, segment, |active| active.on_hole_filled(runs));
+    Ok(())
 }
 
 fn with_active<T>(log: &SharedLog, segment: &Segment, act: impl FnOnce(&mut ActiveSegment) -> T) -> Option<T> {

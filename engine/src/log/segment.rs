@@ -135,6 +135,10 @@ impl Segment {
         dir.join(self.name().file("producers"))
     }
 
+    fn end_of_closed_runs(&self) -> u64 {
+        self.open_run.map_or(self.size, |run| run.position)
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_i64_le(self.base_offset);
         out.put_i64_le(self.end_offset);
@@ -386,6 +390,11 @@ impl ActiveSegment {
         let start = self.segment.size - self.partial.len() as u64;
         let own = self.partial.iter_mut().skip(position.saturating_sub(start) as usize);
         own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
+    }
+
+    /// Its closed runs are these, since a hole between them was filled. The index is written anew with the next sync.
+    pub(super) fn on_hole_filled(&mut self, runs: Vec<Run>) {
+        (self.segment.runs, self.runs, self.indexed) = (runs.len() as u32, runs, 0);
     }
 
     /// It stands for all offsets up to this one, whatever is left of them.
@@ -667,7 +676,14 @@ fn lacking(segment: &Segment) -> io::Error {
 /// # Errors
 /// If there is a lack of something.
 pub(crate) async fn is_index_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
-    Ok(read_index(io, dir, segment).await?.iter().all(Option::is_some))
+    Ok(is_whole(segment, &read_index(io, dir, segment).await?))
+}
+
+/// An index that was written with a hole is not: its batches may have been repaired since.
+fn is_whole(segment: &Segment, entries: &[Option<Run>]) -> bool {
+    let follow =
+        |position, entry: &Option<Run>| entry.filter(|run| run.position == position).map(|run| run.end_position());
+    entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_runs())
 }
 
 /// The closed runs of a segment, from its index file; where that is damaged, gone or cannot be read, rebuilt from batches
@@ -679,12 +695,12 @@ pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
 /// As [`load_index`], and whether the file has them all.
 async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<(Vec<Run>, bool)> {
     let runs = read_index(io, dir, segment).await?;
-    if runs.iter().all(Option::is_some) {
+    if is_whole(segment, &runs) {
         return Ok((runs.into_iter().flatten().collect(), true));
     }
     tracing::warn!(segment = segment.base_offset, dir = %dir.display(), "the offset index is damaged; rebuilding it from the batches");
     let mut runs = rebuild_index(io, dir, segment, &runs).await?;
-    let end = segment.open_run.map_or(segment.size, |run| run.position);
+    let end = segment.end_of_closed_runs();
     if let Some(last) = runs.last_mut().filter(|last| segment.generation > 0 && last.end_position() == end) {
         last.end_offset = segment.end_offset;
     }
@@ -718,9 +734,14 @@ async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Op
 }
 
 /// Fills the holes of an index by walking the batches between the entries that are whole.
-async fn rebuild_index(io: &Io, dir: &Path, segment: &Segment, known: &[Option<Run>]) -> io::Result<Vec<Run>> {
+pub(super) async fn rebuild_index(
+    io: &Io,
+    dir: &Path,
+    segment: &Segment,
+    known: &[Option<Run>],
+) -> io::Result<Vec<Run>> {
     let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
-    let end = segment.open_run.map_or(segment.size, |run| run.position);
+    let end = segment.end_of_closed_runs();
     let mut runs: Vec<Run> = Vec::new();
     let (mut position, mut offset) = (0, segment.base_offset);
     let mut known = known.iter().flatten().copied().peekable();

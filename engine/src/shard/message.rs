@@ -326,7 +326,7 @@ pub struct RunOf {
     pub base_offset: i64,
     /// One past its last.
     pub end_offset: i64,
-    /// Its length.
+    /// The most bytes that are wanted, unless the first batch has more.
     pub bytes: u32,
 }
 

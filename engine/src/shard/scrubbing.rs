@@ -14,7 +14,6 @@ use crate::io::{Instant, Pace, seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
 use crate::log::drain::SharedLog;
-use crate::log::repair::{self, Finding};
 use crate::log::scrub::{self, Looked};
 
 /// What the last look at each log has found.
@@ -83,20 +82,26 @@ impl Shard {
 
     /// Reads a log; gives what of it is damaged.
     async fn scrub_log(&self, log: &SharedLog, pass: &mut Pass) -> Vec<Range<i64>> {
-        let (mut found, mut offset) = (Vec::new(), log.borrow().log_start_offset());
+        let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
         while !self.is_over() && !log.borrow().is_deleted() {
             match scrub::look(&self.io, &self.opened, log, offset).await {
-                Ok(Some(Looked { next_offset, bytes, mut damaged })) => {
-                    if self.cluster.is_some() && !damaged.is_empty() {
-                        damaged = self.repair_all(log, damaged).await;
+                Ok(Some(Looked { next_offset, bytes, damaged })) => {
+                    self.io.stats().housekeeping.scrubbed_bytes.add(bytes);
+                    pass.keep_to_rate(self, bytes).await;
+                    // It is looked at again as long as repairs change something: a range may be many runs.
+                    if self.cluster.is_some() && !damaged.is_empty() && damaged != tried {
+                        let id = log.borrow().id;
+                        for range in &damaged {
+                            self.have_repaired(id, range.start).await;
+                        }
+                        tried = damaged;
+                        continue;
                     }
                     for range in &damaged {
                         tracing::error!(partition = %log.borrow().id, ?range, "records at rest are damaged: who reads them is told so");
                     }
                     found.extend(damaged);
                     offset = next_offset;
-                    self.io.stats().housekeeping.scrubbed_bytes.add(bytes);
-                    pass.keep_to_rate(self, bytes).await;
                 }
                 Ok(None) => break,
                 Err(error) => {
@@ -107,23 +112,6 @@ impl Shard {
             }
         }
         found
-    }
-
-    /// Gives those that stay damaged.
-    async fn repair_all(&self, log: &SharedLog, damaged: Vec<Range<i64>>) -> Vec<Range<i64>> {
-        let (id, mut left) = (log.borrow().id, Vec::new());
-        for mut range in damaged {
-            // A file that is gone is one range of many runs.
-            while !range.is_empty() {
-                self.have_repaired(id, range.start).await;
-                let Ok(Finding::Whole(run)) = repair::examine(&self.io, &self.opened, log, range.start).await else {
-                    break;
-                };
-                range.start = run.end_offset;
-            }
-            left.extend((!range.is_empty()).then_some(range));
-        }
-        left
     }
 
     fn note_unread(&self, log: &SharedLog, error: &io::Error) {

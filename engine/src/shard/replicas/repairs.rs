@@ -1,6 +1,6 @@
 //! Damage that a read or the scrub has met is repaired from another replica, while who has met it waits.
 //!
-//! One run at a time, whoever leads: [`crate::log::repair`] knows the right bytes by their checksum.
+//! One run at a time, whoever leads: [`crate::log::repair`] knows the right bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -13,11 +13,11 @@ use futures_lite::future::or;
 
 use crate::io::fault::DiskFault;
 use crate::io::local::Bell;
+use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::drain::SharedLog;
-use crate::log::offset_index::Run;
 use crate::log::reader::{self, Found};
-use crate::log::repair::{self, Finding};
+use crate::log::repair::{self, Extent, Finding};
 use crate::record::batch::batches;
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, RunOf};
@@ -94,19 +94,30 @@ impl Shard {
 
     async fn repair(self: &Rc<Shard>, id: PartitionId, offset: i64) -> io::Result<()> {
         let Some(log) = self.log_to_copy(id).filter(|_| !self.is_over()) else { return Ok(()) };
-        let run = match repair::examine(&self.io, &self.opened, &log, offset).await? {
-            Finding::Whole(_) => return Ok(()),
-            Finding::NoRun => return Err(io::Error::other("no index says what was there")),
-            Finding::Damaged(run) => run,
-        };
+        let mut last = None;
+        // A hole is filled from its beginning, a part at a time.
+        loop {
+            match repair::examine(&self.io, &self.opened, &log, offset).await? {
+                Finding::Whole => return Ok(()),
+                Finding::Unknown => return Err(io::Error::other("no index says what was there")),
+                Finding::Damaged(extent) if last.as_ref() == Some(&extent) => {
+                    return Err(io::Error::other("what was written there is damaged again"));
+                }
+                Finding::Damaged(extent) => self.rewrite_from_others(&log, last.insert(extent)).await?,
+            }
+        }
+    }
+
+    async fn rewrite_from_others(self: &Rc<Shard>, log: &SharedLog, extent: &Extent) -> io::Result<()> {
+        let id = log.borrow().id;
         let (image, own) = (self.image(), self.settings.node_id);
         let replicas = image.partition(id.topic_id, id.partition).map(|state| state.replicas.clone());
         let mut others: Vec<i32> = replicas.into_iter().flatten().filter(|broker| *broker != own).collect();
         others.sort_by_key(|broker| image.is_fenced(*broker));
         for broker in others {
-            let Some(bytes) = self.copy_from(broker, id, run).await else { continue };
-            if repair::rewrite(&self.io, (&self.opened, &self.places), &log, offset, &bytes).await? {
-                let offsets = run.base_offset..run.end_offset;
+            let Some(bytes) = self.copy_from(broker, id, extent).await else { continue };
+            let offsets = &extent.offsets;
+            if repair::rewrite(&self.io, (&self.opened, &self.places), log, offsets.start, &bytes).await? {
                 tracing::warn!(partition = %id, ?offsets, from = broker, "damaged records are repaired");
                 self.io.stats().replication.repaired_runs.add(1);
                 return Ok(());
@@ -115,8 +126,10 @@ impl Shard {
         Err(io::Error::other("no replica within reach has the same bytes"))
     }
 
-    async fn copy_from(self: &Rc<Shard>, broker: i32, id: PartitionId, run: Run) -> Option<Vec<u8>> {
-        let wanted = RunOf { id, base_offset: run.base_offset, end_offset: run.end_offset, bytes: run.length };
+    async fn copy_from(self: &Rc<Shard>, broker: i32, id: PartitionId, extent: &Extent) -> Option<Vec<u8>> {
+        let bytes = if extent.crc.is_some() { extent.bytes() } else { extent.bytes().min(DISK_READ_BYTES as u64) };
+        let wanted =
+            RunOf { id, base_offset: extent.offsets.start, end_offset: extent.offsets.end, bytes: bytes as u32 };
         let late = async {
             self.io.sleep(COPY_PATIENCE).await;
             None
@@ -143,7 +156,7 @@ impl Shard {
         while left > 0
             && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
             && let Ok(Found::Batches(read)) =
-                reader::read(&self.io, &log, &self.opened, next, end_offset, left, false).await
+                reader::read(&self.io, &log, &self.opened, next, end_offset, left, chunks.is_empty()).await
             && let Some(last) = read.last().and_then(|chunk| batches(chunk).flatten().last())
         {
             next = last.last_offset() + 1;

@@ -294,14 +294,9 @@ impl Bug {
         Bug::RepliesBeforeCommit,
     ];
 
-    /// Errors of a cluster's brokers: the simulation of `server` plants them.
-    pub const OF_CLUSTERS: [Bug; 5] = [
-        Bug::RepeatsEndedTransaction,
-        Bug::HolesKeptAcrossUnclean,
-        Bug::AcknowledgesAlone,
-        Bug::CatchUpPastTombstones,
-        Bug::BoundsNotCheckpointed,
-    ];
+    /// Errors of a cluster's brokers that seeds of the simulation of `server` find. Its scenarios plant some more.
+    pub const OF_CLUSTERS: [Bug; 3] =
+        [Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
 
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
     pub const OF_REPLICATION: [Bug; 31] = [

@@ -143,3 +143,17 @@ fn planted_trust_in_keep_alives_that_have_waited_is_found() {
     plant(Some(Bug::WaitingKeepAliveCounts));
     crate::replicated::wake_a_coordinator();
 }
+
+#[test]
+#[should_panic(expected = "only compaction leaves a gap")]
+fn planted_bounds_that_are_not_durable_are_found() {
+    plant(Some(Bug::BoundsNotCheckpointed));
+    crate::replicated::compacted::lead_with_a_copy();
+}
+
+#[test]
+#[should_panic(expected = "(Risky, 0) on broker 3")]
+fn planted_holes_that_outlive_an_unclean_election_are_found() {
+    plant(Some(Bug::HolesKeptAcrossUnclean));
+    crate::replicated::compacted::elect_half_a_copy();
+}

@@ -4,12 +4,14 @@
 //! [`known`]. In peace each replica of each partition is made its leader in turn, and has to show all of that.
 
 mod atomic;
+pub(crate) mod compacted;
 mod damage;
 mod known;
 mod load;
 mod nemesis;
 mod router;
 mod scenarios;
+mod scripted;
 mod sharing;
 mod voters;
 

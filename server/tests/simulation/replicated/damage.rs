@@ -7,6 +7,8 @@ use engine::io::sim::{CrashKind, Faults, World};
 use super::known::Topic;
 use super::load::Clients;
 use super::nemesis::Nemesis;
+use super::scenarios::with_three_idle;
+use super::scripted::{BROKER_RESOURCE, Client, TOPIC_RESOURCE};
 use super::{LEAST_ACKNOWLEDGED, addresses, cluster_of, layout, ms, outcome, sweep};
 use crate::chance::Chance;
 use crate::cluster::{Broker, Cluster};
@@ -89,4 +91,71 @@ fn has_same_batches(before: &[u8], now: &[u8]) -> bool {
         let bits = |now: &[u8]| before[range.clone()].iter().zip(now).map(|(a, b)| (a ^ b).count_ones()).sum::<u32>();
         now.get(range.clone()).is_none_or(|now| bits(now) != 1)
     })
+}
+
+#[test]
+fn damage_is_repaired_where_the_index_is_lost_too() {
+    [Finder::Scrub, Finder::Reader, Finder::ReaderOfOpenSegment].into_iter().for_each(repair_holes);
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Finder {
+    Scrub,
+    Reader,
+    /// The broker has its runs in memory.
+    ReaderOfOpenSegment,
+}
+
+/// Of a sealed segment that is larger than one answer of another replica, and of the last one.
+fn repair_holes(finder: Finder) {
+    with_three_idle(Topic::Kept, |cluster, clients, nemesis| {
+        let (client, broker) = (Client { cluster, clients, place: (Topic::Kept, 0) }, &cluster.brokers()[1]);
+        let mut values = 0..;
+        let mut write = |batches| {
+            (0..batches).for_each(|_| client.put(values.by_ref().take(300).map(|value| (0, Some(value))).collect()));
+        };
+        let stop = || {
+            cluster.world.stop(broker.broker);
+            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "it does not stop");
+        };
+        client.set(TOPIC_RESOURCE, "kept", "segment.ms", "1000000");
+        client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "1500000");
+        if finder != Finder::Scrub {
+            client.set(BROKER_RESOURCE, "", "log.scrub.interval.ms", "-1");
+        }
+        write(60);
+        client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");
+        stop();
+        let mut segments = cluster.world.files(broker.broker);
+        segments.retain(|(path, bytes)| is_segment(path) && *bytes > 0);
+        assert_eq!(segments.len(), 2);
+        let content = |path: &Path| cluster.world.file_content(broker.broker, path).expect("it is there");
+        let before: Vec<_> = segments.iter().map(|(path, _)| content(path)).collect();
+        for ((path, _), mut bytes) in segments.iter().zip(before.clone()) {
+            let late = bytes.len() - 100_000;
+            [1_000, 100_000, late].into_iter().for_each(|at| bytes[at] ^= 1);
+            cluster.world.put_file(broker.broker, path, &bytes);
+            cluster.world.lose_file(broker.broker, &path.with_extension("index")).expect("it has one");
+        }
+        // The open segment's index is written with its hole before anybody reads there.
+        nemesis.start_all();
+        client.move_to(&[1, 2, 3], 3);
+        write(3);
+        for _ in 0..2 {
+            stop();
+            nemesis.start_all();
+            client.move_to(&[1, 2, 3], 3);
+            match finder {
+                // More than the journal holds.
+                Finder::ReaderOfOpenSegment => write(100),
+                _ => cluster.world.run_for(ms(20_000)),
+            }
+            if finder != Finder::Scrub {
+                read_all_of(cluster, clients, broker);
+            }
+            for ((path, _), before) in segments.iter().zip(&before) {
+                assert!(has_same_batches(before, &content(path)), "{} is not repaired", path.display());
+            }
+        }
+    });
 }

@@ -246,8 +246,12 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
             if place.0 == Topic::Kept && clients.known.borrow().end(place) > 0 && sequence > 12 { 3 } else { 1 };
         while unanswered.len() < in_flight && !clients.stopping.get() {
             let (count, chance) = (router.chance.between(1, 12), &mut router.chance);
+            // Keys go out of use: else later values would hide what has become of earlier ones.
             let mut record = |n| {
-                (chance.below(40), Some((number << 32) + n).filter(|_| !place.0.is_compacted() || !chance.one_in(3)))
+                (
+                    n / 8 + chance.below(40),
+                    Some((number << 32) + n).filter(|_| !place.0.is_compacted() || !chance.one_in(3)),
+                )
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
             // After an unclean election its sequence would have a gap.
@@ -263,7 +267,7 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
     }
 }
 
-async fn send(
+pub(super) async fn send(
     clients: &Clients,
     router: &mut Router,
     place: Place,
@@ -410,7 +414,7 @@ pub(super) async fn read_replica(clients: Rc<Clients>, io: Io, replica: i32) {
     }
 }
 
-async fn reassign(
+pub(super) async fn reassign(
     router: &mut Router,
     (topic, partition_index): Place,
     replicas: Option<Vec<i32>>,
@@ -422,7 +426,7 @@ async fn reassign(
     router.ask_any(AlterPartitionReassignmentsRequest { topics, ..Default::default() }, 1).await.map(drop)
 }
 
-async fn elect_preferred(router: &mut Router) -> Result<(), Lost> {
+pub(super) async fn elect_preferred(router: &mut Router) -> Result<(), Lost> {
     router
         .ask_any(ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 }, 2)
         .await

@@ -109,6 +109,7 @@ impl<'a> Nemesis<'a> {
                 "lost disks"
             }
         };
+        tracing::info!(one = one.node_id, other = other.node_id, "the nemesis strikes: {name}");
         *self.tally.entry(name).or_default() += 1;
         self.faults += 1;
         let longest = *self.chance.pick(&[100, 1_000, 4_000]);
@@ -158,12 +159,12 @@ impl<'a> Nemesis<'a> {
     }
 
     fn is_whole(&self) -> bool {
-        let clients = self.clients.clone();
+        let (clients, count) = (self.clients.clone(), self.cluster.brokers().len() as i32);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let mut router = clients.router(io, 0);
-            // A broker that is cut off shows what was.
-            for _ in 0..8 {
-                if router.refresh().await.is_err() || !router.is_whole() {
+            // One that is cut off shows what was, and one that stands still does so late: all are asked again after it.
+            for broker in (1..=count).chain(1..=count) {
+                if router.refresh_from(broker).await.is_err() || !router.is_whole() {
                     return false;
                 }
             }

@@ -97,9 +97,13 @@ impl Router {
     }
 
     pub(super) async fn refresh(&mut self) -> Result<(), Lost> {
-        let answer = self
-            .ask_any(MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() }, 12)
-            .await?;
+        let broker = self.any();
+        self.refresh_from(broker).await
+    }
+
+    pub(super) async fn refresh_from(&mut self, broker: i32) -> Result<(), Lost> {
+        let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+        let answer = self.ask(broker, request, 12).await?;
         self.shown.clear();
         for topic in answer.message::<MetadataResponse<'_>>().topics {
             for it in topic.partitions {

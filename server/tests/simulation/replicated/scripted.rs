@@ -1,0 +1,73 @@
+//! A client that does what a scenario says, one step after another.
+
+use std::rc::Rc;
+
+use engine::io::sim::CrashKind;
+use engine::protocol::messages::incremental_alter_configs::{
+    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
+
+use super::known::{Place, Record};
+use super::load::{self, Clients};
+use super::{Router, ms};
+use crate::cluster::{Broker, Cluster};
+use crate::connection::Lost;
+
+pub(super) const TOPIC_RESOURCE: i8 = 2;
+pub(super) const BROKER_RESOURCE: i8 = 4;
+
+/// The only client of a partition.
+pub(super) struct Client<'a> {
+    pub cluster: &'a Cluster,
+    pub clients: &'a Rc<Clients>,
+    pub place: Place,
+}
+
+impl Client<'_> {
+    /// Until it succeeds.
+    fn insist(&self, act: impl AsyncFn(&Clients, &mut Router, Place) -> Result<(), Lost> + 'static) {
+        let (clients, place) = (self.clients.clone(), self.place);
+        self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
+            while act(&clients, &mut router, place).await.is_err() {
+                assert!(io.now() < deadline, "in vain: {:?}", router.of(place));
+                router.back_off().await;
+            }
+        });
+    }
+
+    pub(super) fn put(&self, records: Vec<Record>) {
+        self.insist(async move |clients, router, place| {
+            let batch = load::batch_of(&router.io, &records, (-1, -1, -1), false);
+            load::send(clients, router, place, &mut [(records.clone(), batch)].into()).await
+        });
+    }
+
+    /// Until the first of them leads, and so many are in sync.
+    pub(super) fn move_to(&self, replicas: &'static [i32], in_sync: usize) {
+        self.insist(async move |_, router, place| {
+            let shown = router.of(place)?;
+            if shown.replicas != replicas {
+                return load::reassign(router, place, Some(replicas.to_vec())).await.and(Err(Lost));
+            }
+            if shown.leader != replicas[0] {
+                return load::elect_preferred(router).await.and(Err(Lost));
+            }
+            (shown.isr.len() == in_sync).then_some(()).ok_or(Lost)
+        });
+    }
+
+    pub(super) fn set(&self, resource_type: i8, resource: &'static str, name: &'static str, value: &'static str) {
+        self.insist(async move |_, router, _| {
+            let configs = vec![AlterableConfig { name: name.into(), config_operation: 0, value: Some(value.into()) }];
+            let resources = vec![AlterConfigsResource { resource_type, resource_name: resource.into(), configs }];
+            let answer = router.ask_any(IncrementalAlterConfigsRequest { resources, validate_only: false }, 1).await?;
+            let told: IncrementalAlterConfigsResponse<'_> = answer.message();
+            (told.responses[0].error_code == 0).then_some(()).ok_or(Lost)
+        });
+    }
+
+    pub(super) fn kill(&self, broker: &Broker) {
+        self.cluster.world.crash(broker.broker, CrashKind::Kill);
+    }
+}

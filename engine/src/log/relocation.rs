@@ -21,7 +21,7 @@ use super::prune;
 use super::reader::OpenSegments;
 use super::segment::{Segment, SegmentName};
 use crate::io::buffer::{BLOCK, round_down, round_up};
-use crate::io::fault::DiskFault;
+use crate::io::fault::{self, DiskFault};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::DISK_READ_BYTES;
 
@@ -272,7 +272,8 @@ impl<'a> Relocation<'a> {
             return Ok(None);
         }
         io.rename(&self.copy, &new).await?;
-        if let Err(error) = io.sync_dir(&self.data_dir).await {
+        let flush = async || io.sync_dir(&self.data_dir).await;
+        if let Err(error) = fault::despite_lacks(io, "the move of a partition", flush).await {
             self.means.failure.set(format!("the new name of a moved partition could not be flushed: {error}"));
             return Err(error);
         }

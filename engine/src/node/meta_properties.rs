@@ -254,25 +254,27 @@ async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
         file.write_at(0, blocks.clone()).await?;
         file.truncate(text.len() as u64).await?;
         file.sync().await?;
-        io.rename(&new, &dir.join(NAME)).await?;
-        io.sync_dir(dir).await
+        io.rename(&new, &dir.join(NAME)).await
     };
-    let written = written.await;
-    if written.as_ref().is_err_and(|error| DiskFault::lack(error).is_some()) {
-        // What it has taken is somebody else's room.
-        let _ = io.remove_file(&new).await;
-        let file = io.open(&dir.join(NAME), OpenMode::ReadWrite).await?;
-        file.write_at(0, blocks).await?;
-        file.truncate(text.len() as u64).await?;
-        return file.sync().await;
+    match written.await {
+        Err(error) if DiskFault::lack(&error).is_some() => {
+            // What it has taken is somebody else's room.
+            let _ = io.remove_file(&new).await;
+            let file = io.open(&dir.join(NAME), OpenMode::ReadWrite).await?;
+            file.write_at(0, blocks).await?;
+            file.truncate(text.len() as u64).await?;
+            file.sync().await?;
+        }
+        written => written?,
     }
-    written
+    // Also after a write in place: that file may have got its name from a write that has failed here.
+    io.sync_dir(dir).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::sim::{Faults, World};
+    use crate::io::sim::{CrashKind, Faults, World};
 
     #[test]
     fn a_directory_that_is_foreign_copied_or_missing_is_told() {
@@ -303,6 +305,29 @@ mod tests {
         let copied = look(&["/a", "/b"], "one").expect_err("a copy");
         assert!(copied.contains("/a and /b are copies of one"), "{copied}");
     }
+
+    #[test]
+    fn what_is_written_despite_a_lack_outlives_a_loss_of_power() {
+        let count = |world: &World, node, journals| {
+            world.block_on(node, move |io| async move {
+                let dirs = [PathBuf::from("/")];
+                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("it is its own");
+                (found.journals, found.count_journals(&io, &dirs, journals).await)
+            })
+        };
+        for (seed, nth) in (0..8).flat_map(|seed| (3..12).map(move |nth| (seed, nth))) {
+            let world = World::new(seed, Faults::none());
+            let node = world.add_node();
+            assert_eq!(count(&world, node, 3), (0, true));
+            let at = world.disk_operations(node) + nth;
+            world.fail_operations(node, at..at + 1, libc::EMFILE);
+            let (_, is_written) = count(&world, node, 1);
+            world.fail_operations(node, 0..0, libc::EMFILE);
+            world.crash(node, CrashKind::PowerLoss);
+            assert!(count(&world, node, 1).0 == 1 || !is_written, "seed {seed}, operation {nth}");
+        }
+    }
+
     #[test]
     fn a_directory_that_has_missed_a_start_is_older_but_not_one_that_a_crash_kept_from_noting_it() {
         let world = World::new(1, Faults::none());

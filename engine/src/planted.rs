@@ -10,8 +10,32 @@ use std::cell::Cell;
 pub enum Bug {
     /// A group counts as durable when its write was submitted.
     AcknowledgeBeforeFlush,
-    /// A follower goes on over a range from which the leader has removed tombstones (K4).
+    /// A follower goes on over a range from which the leader has removed tombstones (`catch-up-across` of the model `compaction`).
     CatchUpPastTombstones,
+    /// An append begins with its first batch, and not where the last one has ended (`frame-by-base`).
+    AppendByBase,
+    /// A rebuild's later appends are judged as a catch-up (`restart-as-proposed`).
+    RebuildAsCatchUp,
+    /// A rebuild goes on from any leader (`rebuild-mixed`).
+    RebuildMixed,
+    /// Who is rebuilt does not learn which tombstones are gone (`gone-not-inherited`).
+    GoneNotInherited,
+    /// A rebuild that goes on as a catch-up keeps its Q (`settled-kept`).
+    SettledKept,
+    /// A follower does not learn where its leader has holes (`holes-not-inherited`).
+    HolesNotInherited,
+    /// Appends carry Q in the place of H (`holes-as-settled`).
+    HolesAsSettled,
+    /// A follower shows records before it has all that has replaced those that it lacks (`serve-below-holes`).
+    ServesBelowHoles,
+    /// Or compacts them (`clean-below-holes`).
+    CleansBelowHoles,
+    /// A transaction is open until its marker is seen (`transactions-stay-open`).
+    TransactionsStayOpen,
+    /// A follower is asked into the ISR wherever its log ends (`expand-behind-source`).
+    ExpandBehindAll,
+    /// A hole is filled with batches of any epoch (`repair-any-epoch` of the model `replication`).
+    RepairAnyEpoch,
     /// A follower takes batches before the bounds that come with them are durable (K5, K7).
     BoundsNotCheckpointed,
     /// A batch with the sequence of one in a transaction that has ended is answered as its repetition.
@@ -22,8 +46,6 @@ pub enum Bug {
     HolesKeptAcrossUnclean,
     /// acks=all is answered when the leader has the batch.
     AcknowledgesAlone,
-    /// A deposed controller takes an image that its successor has sent it for the outcome of its own entry.
-    RepliesByOthersEntry,
     /// A request that is sent to the controller again is decided again.
     AskedTwice,
     /// A group is written without its flush.
@@ -246,6 +268,8 @@ pub enum Bug {
     UnregisteredFollows,
     /// A process takes roles from metadata that is older than itself (`stale-registration-leads`).
     StaleRegistrationLeads,
+    /// A leader takes the ISR that it asks for as granted (`alter-before-commit`).
+    AlterBeforeCommit,
     /// A leader does not wait for whom it has asked out (`shrink-before-commit`).
     ShrinkBeforeCommit,
     /// A refused change of the ISR is only ever repeated (`no-withdraw`).
@@ -258,11 +282,11 @@ pub enum Bug {
     HwKeptAcrossUnclean,
     /// Only metadata tells of an unclean election (`unclean-not-in-append`).
     UncleanNotInAppend,
-    /// The fenced leave the ISR although nobody has outlived them (`settle-without-echo`).
+    /// The fenced leave the ISR although nobody has outlived them (`settle-without-echo`, `fence-one-by-one`).
     SettleWithoutEcho,
     /// An ISR is changed for its leader while a removal is pending (`alter-while-pending`).
     AlterWhilePending,
-    /// A broker registers while its removal is pending (`registration-keeps-pending`).
+    /// A broker registers while its removal is pending (`registration-keeps-pending`, `register-while-pending`).
     RegisterWhilePending,
     /// A leader does not wait for a fenced member of the ISR (`hw-skips-pending`).
     HwSkipsPending,
@@ -276,6 +300,26 @@ pub enum Bug {
     AcceptByNode,
     /// Nodes with different lists found together (`lists-not-compared`).
     ListsNotCompared,
+    /// Directories are not asked anew when one of them is another (`one-round`).
+    OneRound,
+    /// Who holds a founding accepts another (`holder-accepts`).
+    HolderAccepts,
+    /// Only the founder offers a founding (`founder-alone-offers`).
+    FounderAloneOffers,
+    /// Most of the listed nodes are enough to found (`found-with-majority`).
+    FoundWithMajority,
+    /// A founding is given up that still has a majority (`abandon-unchecked`).
+    AbandonUnchecked,
+    /// A directory that is not heard counts as lost (`abandon-without-all-heard`).
+    AbandonUnheard,
+    /// A founding is given up although the log has an entry (`abandon-with-entry`).
+    AbandonWithEntry,
+    /// Who gives up a founding keeps its directory id (`abandon-keeps-directory`).
+    AbandonKeepsDirectory,
+    /// A founding is offered before it is durable (`offer-before-durable`).
+    OfferBeforeDurable,
+    /// A blank node's directory id is not stored (`identity-not-durable`).
+    IdentityNotDurable,
     /// A voter acknowledges an entry, or gives its vote, before that is durable.
     AcknowledgesEntryEarly,
     /// A new leader of the quorum decides before it has applied what its predecessors committed.
@@ -286,8 +330,11 @@ pub enum Bug {
 
 impl Bug {
     /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
-    pub const OF_QUORUM: [Bug; 5] = [
-        Bug::RepliesByOthersEntry,
+    pub const OF_QUORUM: [Bug; 8] = [
+        Bug::AbandonWithEntry,
+        Bug::AbandonKeepsDirectory,
+        Bug::OfferBeforeDurable,
+        Bug::IdentityNotDurable,
         Bug::AskedTwice,
         Bug::AcknowledgesEntryEarly,
         Bug::DecidesBeforeOwnEntry,
@@ -298,8 +345,13 @@ impl Bug {
     pub const OF_CLUSTERS: [Bug; 3] =
         [Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
 
+    /// Errors of the model `compaction` that need several replicas, and that seeds of the simulation of `server` find.
+    pub const OF_COMPACTED_REPLICAS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
+
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
-    pub const OF_REPLICATION: [Bug; 31] = [
+    pub const OF_REPLICATION: [Bug; 33] = [
+        Bug::AlterBeforeCommit,
+        Bug::ExpandBehindAll,
         Bug::HwOverCommittedIsr,
         Bug::AckBeforeDurable,
         Bug::HwUnderMinIsr,
@@ -334,7 +386,18 @@ impl Bug {
     ];
 
     /// Errors of the model `founding`: `engine/tests/cluster` plants them.
-    pub const OF_FOUNDING: [Bug; 4] = [Bug::StaleHello, Bug::LateOffer, Bug::AcceptByNode, Bug::ListsNotCompared];
+    pub const OF_FOUNDING: [Bug; 10] = [
+        Bug::OneRound,
+        Bug::HolderAccepts,
+        Bug::FounderAloneOffers,
+        Bug::FoundWithMajority,
+        Bug::AbandonUnchecked,
+        Bug::AbandonUnheard,
+        Bug::StaleHello,
+        Bug::LateOffer,
+        Bug::AcceptByNode,
+        Bug::ListsNotCompared,
+    ];
 
     /// Those that only logs which grow old, are cut or move show: `engine/tests/node` plants them.
     pub const OF_LOGS: [Bug; 41] = [

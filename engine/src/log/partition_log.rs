@@ -274,12 +274,13 @@ impl Log {
     /// is open until its marker is committed.
     pub(crate) fn last_stable_offset(&self) -> i64 {
         let committed_end = self.committed_end();
-        if committed_end < self.unnoted_end.max(self.bounds.holes) {
+        if committed_end < self.unnoted_end.max(if planted!(CleansBelowHoles) { 0 } else { self.bounds.holes }) {
             return self.log_start_offset;
         }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
         // K9: a replica may have missed a commit marker that compaction has removed on the leader.
-        let open = self.producers.first_open_offset_beyond(self.bounds.decided).into_iter().chain(ending).min();
+        let decided = if planted!(TransactionsStayOpen) { 0 } else { self.bounds.decided };
+        let open = self.producers.first_open_offset_beyond(decided).into_iter().chain(ending).min();
         match open {
             Some(offset) if !planted!(StableOffsetAheadOfOpenTransaction) => {
                 committed_end.min(offset.max(self.log_start_offset))

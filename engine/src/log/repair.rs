@@ -8,6 +8,7 @@
 use std::io;
 use std::ops::Range;
 
+use super::LeaderEpochs;
 use super::drain::{self, SharedLog};
 use super::offset_index::{self, Run};
 use super::partition_log::Log;
@@ -47,14 +48,14 @@ impl Extent {
     }
 
     /// Whether these are all bytes of the run, or the first batches of the hole.
-    fn has_held(&self, bytes: &[u8], log: &Log) -> bool {
+    fn has_held(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
             return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
         }
         let end = batches(bytes).try_fold(self.offsets.start, |next, batch| {
             let batch = batch.ok().filter(|batch| batch.crc_ok() && batch.base_offset() == next)?;
             let has_all = i64::from(batch.record_count()) == batch.last_offset() + 1 - next;
-            let is_own = log.leader_epochs().epoch_of(next) == Some(batch.partition_leader_epoch());
+            let is_own = epochs.epoch_of(next) == Some(batch.partition_leader_epoch()) || planted!(RepairAnyEpoch);
             (has_all && batch.delete_horizon_ms().is_none() && is_own).then(|| batch.last_offset() + 1)
         });
         // Offsets and bytes end together.
@@ -144,7 +145,7 @@ pub(crate) async fn rewrite(
 async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64, bytes: &[u8]) -> io::Result<bool> {
     let _permit = opened.permit_for(io, log).await?;
     let Some(Located { segment, extent, .. }) = find(io, log, offset).await? else { return Ok(false) };
-    if !extent.has_held(bytes, &log.borrow()) {
+    if !extent.has_held(bytes, log.borrow().leader_epochs()) {
         return Ok(false);
     }
     let (position, end_position) = (extent.positions.start, extent.positions.start + bytes.len() as u64);
@@ -189,4 +190,44 @@ async fn forget_hole(io: &Io, opened: &OpenSegments, log: &SharedLog, segment: &
 
 fn with_active<T>(log: &SharedLog, segment: &Segment, act: impl FnOnce(&mut ActiveSegment) -> T) -> Option<T> {
     log.borrow_mut().segments.active.as_deref_mut().filter(|active| active.segment.name() == segment.name()).map(act)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::BatchBuilder;
+    use crate::record::batch::{set_base_offset, set_leader_epoch};
+
+    fn batch(base_offset: i64, epoch: i32, value: &[u8]) -> Vec<u8> {
+        let mut builder = BatchBuilder::new();
+        builder.append(0, None, Some(value), &[]);
+        let mut bytes = builder.finish();
+        set_base_offset(&mut bytes, base_offset);
+        set_leader_epoch(&mut bytes, epoch);
+        bytes
+    }
+
+    #[test]
+    fn a_hole_takes_only_what_it_has_held() {
+        let mut epochs = LeaderEpochs::default();
+        epochs.assign(3, 0);
+        let (first, second) = (batch(5, 3, b"a"), batch(6, 3, b"b"));
+        let hole = Extent { offsets: 5..7, positions: 0..2 * first.len() as u64, crc: None };
+        let takes = |batches: &[&[u8]]| hole.has_held(&batches.concat(), &epochs);
+        assert!(takes(&[&first]) && takes(&[&first, &second]));
+        assert!(!takes(&[&first, &batch(6, 4, b"b")]), "another epoch");
+        assert!(!takes(&[]) && !takes(&[&second]) && !takes(&[&first[1..]]));
+        assert!(!takes(&[&first, &batch(6, 3, b"")]) && !takes(&[&first, &batch(6, 3, b"bb")]), "other lengths");
+        let mut flipped = first.clone();
+        *flipped.last_mut().expect("it has bytes") ^= 1;
+        assert!(!takes(&[&flipped]));
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    #[should_panic(expected = "another epoch")]
+    fn planted_repair_from_any_epoch_is_found() {
+        crate::planted::plant(Some(crate::planted::Bug::RepairAnyEpoch));
+        a_hole_takes_only_what_it_has_held();
+    }
 }

@@ -134,18 +134,21 @@ impl Founder {
             return None;
         }
         let before = self.heard.insert(from, hello.clone());
-        if self.holds.is_some() {
-            return None;
+        if let Some(held) = &self.holds {
+            let other = hello.founding.filter(|it| planted!(HolderAccepts) && it != held && self.is_named_in(it));
+            return other.map(|other| self.hold(other, random));
         }
         let is_as_before =
             before.is_some_and(|it| (it.identity, it.founding) == (hello.identity.clone(), hello.founding.clone()));
         if self.is_founder(self.identity.node_id) && !is_as_before {
-            (self.round, self.confirmed) = (None, BTreeSet::new());
+            self.round.take_if(|_| !planted!(OneRound));
+            self.confirmed.retain(|node| planted!(OneRound) && *node != from);
         }
         if !self.has_same_list(&hello) {
             return None;
         }
         match hello.founding {
+            Some(_) if planted!(FounderAloneOffers) && !self.is_founder(from) => None,
             Some(offered) => self.accept(offered, hello.echo, random),
             None if self.is_founder(self.identity.node_id) => {
                 self.confirmed.extend((self.round.is_some() && hello.round == self.round).then_some(from));
@@ -165,8 +168,9 @@ impl Founder {
     /// F2: founds if it is the founder, and all were blank at one time. To be called at a start too: a list of one hears no hello.
     pub fn found(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         let is_blank = |hello: &&Hello| hello.founding.is_none() && self.has_same_list(hello);
-        let others = self.identity.list.len() - 1;
-        let knows_all = self.heard.values().filter(is_blank).count() == others;
+        let others =
+            if planted!(FoundWithMajority) { self.identity.list.len() / 2 } else { self.identity.list.len() - 1 };
+        let knows_all = self.heard.values().filter(is_blank).count() >= others;
         if self.holds.is_some() || !self.is_founder(self.identity.node_id) || !knows_all {
             return None;
         }
@@ -234,6 +238,9 @@ impl Founder {
             hello.echo == Some(self.nonce) && !(is_named && hello.founding.as_ref().is_none_or(|held| held == founding))
         };
         let left = founding.voters.len() - self.heard.values().filter(is_lost).count();
-        self.unheard().is_empty() && 2 * left <= founding.voters.len()
+        if planted!(AbandonUnheard) {
+            return 2 * (left - self.unheard().len()) <= founding.voters.len();
+        }
+        self.unheard().is_empty() && (2 * left <= founding.voters.len() || planted!(AbandonUnchecked))
     }
 }

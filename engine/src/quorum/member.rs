@@ -422,6 +422,9 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
         Some(kept) => return Ok(kept),
         None => {
             let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), list };
+            if planted!(IdentityNotDurable) {
+                return Ok(identity);
+            }
             return log.keep(vec![Note::Identity(identity.clone())]).await.map(|()| identity);
         }
     };

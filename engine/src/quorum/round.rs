@@ -105,6 +105,10 @@ impl<'a> Round<'a> {
             }
             let founded = self.founder.as_ref().and_then(Founder::founding).cloned();
             if let Some((founding, epochs)) = founded.map(|founding| (founding, Vec::new())).or(welcome) {
+                if planted!(OfferBeforeDurable) {
+                    self.next_hello = self.io.now();
+                    self.say_hello(false);
+                }
                 log.keep(vec![Note::Founding(founding.clone()), Note::ClusterEpochs(epochs)]).await?;
                 let cluster_epoch = log.kept().cluster_epoch();
                 self.peers.set_own(Sender { cluster_id: founding.cluster_id, cluster_epoch, ..self.peers.own() });
@@ -331,7 +335,7 @@ impl<'a> Round<'a> {
         }
         let (image, own) = (active.image().clone(), self.peers.own());
         // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.
-        let term = voter.active_term().filter(|term| *term == active.applied_term() || planted!(RepliesByOthersEntry));
+        let term = voter.active_term().filter(|term| *term == active.applied_term() || planted!(DecidesBeforeOwnEntry));
         if active.term() != term {
             desk.on_new_term();
             term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));

@@ -151,16 +151,75 @@ fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
         if has_holes || end < own.settled {
             (own.settled, own.gone) = (of_leader.settled, of_leader.gone);
         }
-    } else if end >= own.settled {
+    } else if end >= own.settled || planted!(RebuildAsCatchUp) {
         (of_leader.gone <= end || planted!(CatchUpPastTombstones)).then_some(())?;
-    } else if (of_leader.gone..=of_leader.settled).contains(&own.settled) {
+    } else if (of_leader.gone..=of_leader.settled).contains(&own.settled) || planted!(RebuildMixed) {
         own.gone = own.gone.max(of_leader.gone);
     } else {
         (own.gone.max(of_leader.gone) <= end).then_some(())?;
-        own.settled = end;
+        own.settled = if planted!(SettledKept) { own.settled } else { end };
     }
     if has_holes {
         (own.holes, own.decided) = (own.holes.max(of_leader.holes), own.decided.max(of_leader.decided));
     }
+    match () {
+        () if planted!(GoneNotInherited) => own.gone = log.bounds.gone,
+        () if planted!(HolesNotInherited) => own.holes = log.bounds.holes,
+        () if planted!(HolesAsSettled) => own.holes = log.bounds.holes.max(own.holes.min(of_leader.settled)),
+        () => {}
+    }
     Some(own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::LeaderEpochs;
+
+    /// What a log from 0 to `end` has once it takes from a leader with those H, Q and D.
+    fn after(own: CompactionBounds, end: i64, [holes, settled, gone]: [i64; 3]) -> Option<CompactionBounds> {
+        let append = Append {
+            leader_epoch: 0,
+            unclean_epoch: -1,
+            round: 0,
+            epoch_before: 0,
+            epoch: 0,
+            from: end,
+            first_batch: end,
+            to: end + 1,
+            high_watermark: holes,
+            log_start: 0,
+            bounds: CompactionBounds { holes, settled, gone, decided: holes, clean: settled },
+        };
+        inherited(&append, LogView { start: 0, end, durable_end: end, epochs: &LeaderEpochs::default(), bounds: own })
+    }
+
+    /// K5. The second leader has removed nothing, and sends a value at 5 whose tombstone is at 8. The third has removed both.
+    #[test]
+    fn a_rebuild_that_has_gone_on_from_a_less_clean_leader_does_not_miss_a_tombstone() {
+        let begun = after(CompactionBounds::default(), 0, [10, 10, 0]).expect("a blank log takes all");
+        let gone_on = after(begun, 4, [0, 0, 0]).expect("nobody has removed a tombstone");
+        assert_eq!(after(gone_on, 6, [10, 10, 9]), None, "it keeps a deleted value");
+    }
+
+    /// K7. In the midst of its first pass a leader has holes, and has settled nothing.
+    #[test]
+    fn holes_are_known_before_their_pass_is_over() {
+        let own = after(CompactionBounds::default(), 2, [10, 0, 0]).expect("it catches up");
+        assert_eq!(own.holes, 10, "it would show a state that never was");
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    fn planted_bugs_are_found() {
+        use crate::planted::{Bug, plant};
+        let cases: [(Bug, fn()); 2] = [
+            (Bug::SettledKept, a_rebuild_that_has_gone_on_from_a_less_clean_leader_does_not_miss_a_tombstone),
+            (Bug::HolesAsSettled, holes_are_known_before_their_pass_is_over),
+        ];
+        for (bug, case) in cases {
+            plant(Some(bug));
+            assert!(std::panic::catch_unwind(case).is_err(), "nothing sees {bug:?}");
+        }
+    }
 }

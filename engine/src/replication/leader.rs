@@ -361,6 +361,9 @@ impl Leader {
                 if follower.is_in_isr && !is_wanted {
                     follower.out_until = now + patience.retry;
                 }
+                if planted!(AlterBeforeCommit) {
+                    follower.is_in_isr = is_wanted;
+                }
             }
             self.request = Some(Request { change: self.change_to(&isr), next_at: now });
         }
@@ -377,8 +380,8 @@ impl Leader {
             if planted!(ExpandBehindEpochStart) { high_watermark } else { high_watermark.max(self.epoch_start) };
         let belongs = |it: &&Progress| {
             // R19: as a leader it would show again what was deleted.
-            let has_caught_up =
-                it.durable_start >= start && it.durable_end >= Some(needed) && !it.is_late(now, patience);
+            let has_all = it.durable_end >= Some(if planted!(ExpandBehindAll) { 0 } else { needed });
+            let has_caught_up = it.durable_start >= start && has_all && !it.is_late(now, patience);
             !it.is_hindered && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
         };
         let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();

@@ -127,7 +127,7 @@ impl Replicated {
         self.is_held
             && !self.is_being_mended
             && self.replica.follows_with_seat()
-            && log.committed_end() >= log.bounds().holes
+            && (log.committed_end() >= log.bounds().holes || planted!(ServesBelowHoles))
     }
 
     /// Whether the metadata that it has are the newest.

@@ -92,6 +92,14 @@ impl Nodes {
         assert_eq!(self.holders(), [0]);
     }
 
+    /// F6: nothing is given up of which most directories are still there.
+    fn judge_doom(&self) {
+        for founding in self.nodes.iter().filter(|node| node.process.is_doomed()).flat_map(|node| &node.stored) {
+            let left = self.nodes.iter().filter(|node| founding.names(&node.identity)).count();
+            assert!(2 * left <= founding.voters.len(), "a founding is doomed with {left} of its directories");
+        }
+    }
+
     fn holders(&self) -> Vec<i32> {
         self.nodes.iter().filter(|node| node.stored.is_some()).map(|node| node.identity.node_id).collect()
     }
@@ -116,6 +124,7 @@ fn live(seed: u64) {
                 all.sent.len().checked_sub(1 + late).into_iter().for_each(|number| all.deliver(number));
             }
         }
+        all.judge_doom();
     }
     all.let_talk(&ALL);
     let holders = all.holders();
@@ -150,6 +159,24 @@ fn an_offer_of_a_disk_that_is_gone_is_void_after_the_next_round() {
     all.let_found();
     all.deliver(late);
     assert_eq!(all.holders(), [0]);
+    all.let_talk(&ALL);
+    all.deliver(late);
+    assert_eq!(all.holders(), ALL);
+}
+
+#[test]
+fn all_are_asked_again_when_one_has_another_disk() {
+    let mut all = Nodes::new(1);
+    let blank = all.send(2, 0);
+    all.let_found();
+    all.tell(0, 2);
+    all.replace_disk(0, &ALL);
+    all.deliver(blank);
+    // Node 1 says that it is blank, and then takes the first founding from node 2.
+    [(1, 0), (0, 1), (1, 0), (1, 2), (2, 1)].into_iter().for_each(|(from, to)| all.tell(from, to));
+    all.replace_disk(2, &ALL);
+    [(2, 0), (0, 2), (2, 0)].into_iter().for_each(|(from, to)| all.tell(from, to));
+    assert_eq!(all.holders(), [1]);
 }
 
 #[test]
@@ -188,7 +215,8 @@ fn a_list_of_one_founds_at_once() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    let scenarios: [(&str, fn()); 2] = [
+    let scenarios: [(&str, fn()); 3] = [
+        ("asked again", all_are_asked_again_when_one_has_another_disk),
         ("late offer", an_offer_of_a_disk_that_is_gone_is_void_after_the_next_round),
         ("waiting", nodes_say_whom_they_wait_for),
     ];

@@ -342,12 +342,13 @@ fn a_killed_node_is_replaced_long_before_its_lease_runs_out_and_comes_back() {
 
 #[test]
 fn a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it() {
-    for seed in 0..12 {
+    for seed in 0..24 {
         let mut cluster = Cluster::whole(seed);
         let old = cluster.active().expect("it is whole");
         cluster.world.set_faults(Faults { slow_disk: 0.5, ..Faults::none() });
         cluster.ask(old, 1);
-        assert!(cluster.world.run_until(ms(5_000), || cluster.made.borrow().len() == 2));
+        // That for a topic waits until all brokers show it; that for producer ids leaves at once.
+        assert!(cluster.world.run_until(ms(5_000), || cluster.blocks.borrow().len() == 2));
         cluster.nodes.iter().for_each(|node| cluster.world.crash(node.machine, CrashKind::TotalPowerLoss));
         cluster.world.set_faults(Faults::none());
         (0..3).filter(|id| *id != old).for_each(|id| cluster.start(id));
@@ -372,6 +373,30 @@ fn a_controller_that_is_cut_off_confirms_nothing_also_if_nothing_would_change() 
     let (active, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("it is whole");
     (0..3).filter(|id| *id != active).for_each(|id| cluster.world.cut(cluster.nodes[id].machine, machine));
     assert_eq!(cluster.check_a_topic(active), Err(ErrorCode::RequestTimedOut));
+}
+
+/// Raft tells it nothing any more: it learns the entries of its successor as a node without a vote does.
+#[test]
+fn a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own() {
+    for seed in 0..4 {
+        let mut cluster = Cluster::whole(seed);
+        let (old, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("it is whole");
+        let others = [(old + 1) % 3, (old + 2) % 3];
+        for other in others.map(|id| cluster.nodes[id].machine) {
+            cluster.world.cut(machine, other);
+            cluster.world.cut(other, machine);
+        }
+        cluster.ask(old, 1);
+        cluster.run_for(ms(20));
+        cluster.world.pause(machine, ms(20_000));
+        cluster.run_for(ms(5_000));
+        assert_eq!(cluster.change_vote(others[0], old), Ok(()));
+        cluster.run_for(ms(10_000));
+        cluster.world.heal();
+        cluster.world.set_faults(Faults { network_delay: 0.3, network_delay_max: ms(100), ..Faults::none() });
+        cluster.run_for(ms(10_000));
+        cluster.assert_keeps_its_word(&cluster.nodes[others[0]].member.image());
+    }
 }
 
 #[test]
@@ -538,24 +563,38 @@ fn planted_bugs_are_found() {
         &engine::planted::Bug::OF_QUORUM,
         seeds(20),
         live,
-        &[("power loss", scenario), ("sent again", a_request_that_is_sent_again_is_decided_once)],
+        &[
+            ("power loss", scenario),
+            ("sent again", a_request_that_is_sent_again_is_decided_once),
+            ("woken", a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own),
+            ("abandoned", a_founding_that_has_lost_its_disks_half_way_is_abandoned),
+            ("founder's disk", a_founder_offers_nothing_that_it_has_not_stored),
+        ],
     );
+}
+
+/// What an operator is told at the first node, which does not run.
+fn abandon(cluster: &Cluster) -> Result<(), String> {
+    let machine = cluster.nodes[0].machine;
+    cluster.world.start(machine, 1, |_| std::future::pending::<()>());
+    let result =
+        cluster.world.block_on(machine, |io| async move { rescue::abandon_founding(&io, "/a".as_ref()).await });
+    cluster.world.crash(machine, CrashKind::PowerLoss);
+    result.map_err(|error| error.to_string())
+}
+
+/// Until that node holds a founding; gives its directory's id.
+fn let_join(cluster: &Cluster, id: usize) -> Uuid {
+    let member = cluster.nodes[id].member.clone();
+    cluster.world.block_on(cluster.nodes[id].machine, |_| async move { member.joined().await.directory_id })
 }
 
 #[test]
 fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     (0..3).for_each(|id| cluster.start(id));
-    let (machine, founder) = (cluster.nodes[0].machine, cluster.nodes[0].member.clone());
-    cluster.world.block_on(machine, |_| async move { founder.joined().await });
+    let (machine, directory_id) = (cluster.nodes[0].machine, let_join(&cluster, 0));
     (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
-    let abandon = |cluster: &Cluster| {
-        cluster.world.start(machine, 1, |_| std::future::pending::<()>());
-        let result =
-            cluster.world.block_on(machine, |io| async move { rescue::abandon_founding(&io, "/a".as_ref()).await });
-        cluster.world.crash(machine, CrashKind::PowerLoss);
-        result.map_err(|error| error.to_string())
-    };
     assert!(abandon(&cluster).expect_err("the others may come back").contains("may still succeed"));
     (1..3).for_each(|id| cluster.nodes[id].directory = "/b".to_owned());
     (0..3).for_each(|id| cluster.start(id));
@@ -565,4 +604,21 @@ fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
     assert_eq!(abandon(&cluster), Ok(()));
     cluster.start(0);
     cluster.wait_for("a cluster", ms(5_000), Cluster::is_whole);
+    assert_ne!(let_join(&cluster, 0), directory_id, "a late offer of the first founding would name it");
+    cluster.world.crash(machine, CrashKind::PowerLoss);
+    assert!(abandon(&cluster).expect_err("it has entries").contains("has been at work"));
+}
+
+#[test]
+fn a_founder_offers_nothing_that_it_has_not_stored() {
+    let mut cluster = Cluster::new(1, 3, Faults::none());
+    let machine = cluster.nodes[0].machine;
+    cluster.start(0);
+    cluster.run_for(ms(1_000));
+    cluster.world.fail_operations(machine, 0..u64::MAX, libc::ENOMEM);
+    (1..3).for_each(|id| cluster.start(id));
+    cluster.run_for(ms(5_000));
+    assert_eq!(cluster.active(), None);
+    cluster.world.fail_operations(machine, 0..0, libc::ENOMEM);
+    cluster.wait_for("a cluster", ms(10_000), Cluster::is_whole);
 }

@@ -83,6 +83,13 @@ const THREE: Kind = Kind {
 const FIVE: Kind = Kind { test: "five_brokers_keep_what_they_acknowledge", live: replicated::live_of_five, ..THREE };
 /// Flipped bits on one of three.
 const REPAIRS: Kind = Kind { test: "damage_on_one_replica_is_repaired", live: replicated::live_of_damage, ..THREE };
+/// A compacted log whose replicas come and go.
+const COMPACTED: Kind = Kind {
+    test: "replicas_of_a_compacted_log_are_alike",
+    live: replicated::compacted::live,
+    least_acknowledged: 100,
+    damages: false,
+};
 /// Transactions and offsets on three.
 const MOVING_COORDINATORS: Kind = Kind {
     test: "three_brokers_keep_transactions_and_offsets",
@@ -156,6 +163,11 @@ fn three_brokers_keep_what_they_acknowledge() {
 #[test]
 fn damage_on_one_replica_is_repaired() {
     keeps_its_promises(REPAIRS, 4);
+}
+
+#[test]
+fn replicas_of_a_compacted_log_are_alike() {
+    keeps_its_promises(COMPACTED, 20);
 }
 
 #[test]

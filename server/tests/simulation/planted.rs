@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::planted::{Bug, plant};
 
-use crate::report::{Kind, judge};
-use crate::{COORDINATORS, MOVING_COORDINATORS, RECORDS, THREE, setting};
+use crate::replicated::{compacted, wake_a_coordinator};
+use crate::report::{Kind, judge, text_of};
+use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, THREE, setting};
 
 /// They need groups or transactions: for the workload that has them.
 const OF_COORDINATORS: [Bug; 7] = [
@@ -89,10 +90,14 @@ fn planted_bugs_are_found() {
     let mut missed = Vec::new();
     let bugs: Vec<Bug> = match &only {
         Some(only) => {
-            let all = Bug::OF_BROKERS.into_iter().chain(Bug::OF_LOGS).chain(Bug::OF_CLUSTERS);
+            let all = Bug::OF_BROKERS
+                .into_iter()
+                .chain(Bug::OF_LOGS)
+                .chain(Bug::OF_CLUSTERS)
+                .chain(Bug::OF_COMPACTED_REPLICAS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
-        None => [&Bug::OF_BROKERS[..], &Bug::OF_CLUSTERS].concat(),
+        None => [&Bug::OF_BROKERS[..], &Bug::OF_CLUSTERS, &Bug::OF_COMPACTED_REPLICAS].concat(),
     };
     for bug in bugs {
         let every = OF_INJECTION.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
@@ -118,6 +123,8 @@ fn planted_bugs_are_found() {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
+        } else if Bug::OF_COMPACTED_REPLICAS.contains(&bug) {
+            COMPACTED
         } else if Bug::OF_CLUSTERS.contains(&bug) {
             THREE
         } else {
@@ -138,22 +145,21 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-#[should_panic(expected = "right: NotCoordinator")]
-fn planted_trust_in_keep_alives_that_have_waited_is_found() {
-    plant(Some(Bug::WaitingKeepAliveCounts));
-    crate::replicated::wake_a_coordinator();
-}
-
-#[test]
-#[should_panic(expected = "only compaction leaves a gap")]
-fn planted_bounds_that_are_not_durable_are_found() {
-    plant(Some(Bug::BoundsNotCheckpointed));
-    crate::replicated::compacted::lead_with_a_copy();
-}
-
-#[test]
-#[should_panic(expected = "(Risky, 0) on broker 3")]
-fn planted_holes_that_outlive_an_unclean_election_are_found() {
-    plant(Some(Bug::HolesKeptAcrossUnclean));
-    crate::replicated::compacted::elect_half_a_copy();
+fn planted_bugs_of_clusters_are_found_by_scenarios() {
+    let scenarios: [(Bug, fn(), &str); 8] = [
+        (Bug::WaitingKeepAliveCounts, wake_a_coordinator, "right: NotCoordinator"),
+        (Bug::BoundsNotCheckpointed, compacted::lead_with_a_copy, "only compaction leaves a gap"),
+        (Bug::HolesNotInherited, compacted::read_a_copy_after_its_crash, "a state that never was"),
+        (Bug::GoneNotInherited, compacted::lead_with_a_copy, "(Keyed, 0) on broker 3"),
+        (Bug::HolesKeptAcrossUnclean, compacted::elect_half_a_copy, "(Risky, 0) on broker 3"),
+        (Bug::CleansBelowHoles, compacted::elect_half_a_copy, "half a copy is not compacted"),
+        (Bug::ServesBelowHoles, compacted::read_a_copy_after_its_crash, "a state that never was"),
+        (Bug::TransactionsStayOpen, compacted::miss_a_commit_marker, "a transaction is open"),
+    ];
+    let is_missed = |(bug, scenario, expected): &(Bug, fn(), &str)| {
+        plant(Some(*bug));
+        !std::panic::catch_unwind(scenario).is_err_and(|panic| text_of(&*panic).contains(expected))
+    };
+    let missed: Vec<Bug> = scenarios.into_iter().filter(is_missed).map(|(bug, ..)| bug).collect();
+    assert_eq!(missed, []);
 }

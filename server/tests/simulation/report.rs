@@ -50,16 +50,18 @@ pub(crate) struct Report {
 
 /// Lives one seed; a panic in it is a failure like any other.
 pub(crate) fn judge(kind: Kind, seed: u64) -> Result<Outcome, Vec<String>> {
-    let outcome = catch_unwind(AssertUnwindSafe(|| (kind.live)(seed))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        vec![format!("panic: {}", text.unwrap_or_default())]
-    })?;
+    let outcome = catch_unwind(AssertUnwindSafe(|| (kind.live)(seed)));
+    let outcome = outcome.map_err(|panic| vec![format!("panic: {}", text_of(&*panic))])?;
     let mut wrong: Vec<_> = outcome.violations.iter().map(ToString::to_string).collect();
     if wrong.is_empty() && (outcome.summary.acknowledged < kind.least_acknowledged || outcome.crashes == 0) {
         wrong.push("too little was acknowledged, or nothing crashed".to_owned());
     }
     if wrong.is_empty() { Ok(outcome) } else { Err(wrong) }
+}
+
+/// What a panic has said.
+pub(crate) fn text_of(panic: &(dyn std::any::Any + Send)) -> &str {
+    panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
 /// Lives all of `seeds`.
@@ -128,6 +130,7 @@ impl Report {
     fn expects(&self, class: FaultClass) -> bool {
         match class {
             _ if self.kind.test == crate::REPAIRS.test => class == FaultClass::BitFlip,
+            _ if self.kind.test == crate::COMPACTED.test => class == FaultClass::Kill,
             FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.damages,
             FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.damages,
             FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.damages,

@@ -138,7 +138,9 @@ impl Shard {
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
         let append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
-        appends.push((id, (append, chunks)));
+        let from =
+            first.filter(|_| planted!(AppendByBase)).map_or(append.from, |batch| batch.base_offset().max(append.from));
+        appends.push((id, (Append { from, ..append }, chunks)));
         link.stats.sent_bytes.add(bytes as u64);
         Some(bytes)
     }

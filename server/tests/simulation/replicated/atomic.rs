@@ -26,7 +26,8 @@ const RECORDS: usize = 3;
 /// A step is tried so often before the transaction is left to the producer's next epoch.
 const TRIES: usize = 8;
 
-struct Writer {
+pub(super) struct Writer {
+    topic: Topic,
     router: Router,
     id: String,
     /// Whether each transaction has an epoch of its own (KIP-890).
@@ -38,14 +39,7 @@ struct Writer {
 
 /// One of even number speaks as today's clients, the others as older ones.
 pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) {
-    let mut writer = Writer {
-        router,
-        id: format!("writer-{number}"),
-        bumps_epoch: number.is_multiple_of(2),
-        coordinator: 0,
-        producer: (-1, -1),
-        sequence: 0,
-    };
+    let mut writer = Writer::new(router, Topic::Atomic, number);
     let mut transactions = (number << 32)..;
     loop {
         while writer.begin_anew().await.is_err() {
@@ -64,6 +58,26 @@ pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) 
 }
 
 impl Writer {
+    pub(super) fn new(router: Router, topic: Topic, number: u64) -> Writer {
+        let (id, bumps_epoch) = (format!("writer-{number}"), number.is_multiple_of(2));
+        Writer { topic, router, id, bumps_epoch, coordinator: 0, producer: (-1, -1), sequence: 0 }
+    }
+
+    /// Begins a transaction with records of the key 0 in the first partition. For one of even number, without faults.
+    pub(super) async fn leave_open(mut self) -> Writer {
+        while self.begin_anew().await.is_err() {
+            self.router.back_off().await;
+        }
+        self.router.back_off().await;
+        self.until_done(async |it| it.produce(0, 0).await).await.expect("it is taken");
+        self
+    }
+
+    /// Likewise.
+    pub(super) async fn commit(mut self) {
+        self.until_done(async |it| it.end(true).await).await.expect("it is committed");
+    }
+
     async fn begin_anew(&mut self) -> Result<(), Lost> {
         self.coordinator = self.router.coordinator(1, &self.id).await?;
         let request = InitProducerIdRequest {
@@ -124,7 +138,7 @@ impl Writer {
             v3_and_below_producer_id: self.producer.0,
             v3_and_below_producer_epoch: self.producer.1,
             v3_and_below_topics: vec![AddPartitionsToTxnTopic {
-                name: Topic::Atomic.name().into(),
+                name: self.topic.name().into(),
                 partitions: (0..PARTITIONS).collect(),
             }],
             ..Default::default()
@@ -135,7 +149,7 @@ impl Writer {
     }
 
     async fn produce(&mut self, index: i32, number: u64) -> Result<ErrorCode, Lost> {
-        let place = (Topic::Atomic, index);
+        let place = (self.topic, index);
         let batch = batch_of(
             &self.router.io,
             &[(0, Some(number)); RECORDS],

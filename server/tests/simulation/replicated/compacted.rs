@@ -1,9 +1,16 @@
-//! Replicas of a compacted log that could come to differ: by a key that is written once or twice, and never again.
+//! Replicas of a compacted log that could come to differ, by the rules of the model `compaction`.
+//!
+//! Keys are written a few times and never again, so that no later value hides a difference. Catching up is throttled, so that there is
+//! a middle of it.
 
+use super::atomic::Writer;
 use super::known::Topic;
-use super::ms;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, Client, TOPIC_RESOURCE};
+use super::{load, ms};
+use crate::chance::Chance;
+use crate::connection::Lost;
+use crate::seed::Outcome;
 
 const KEY: u64 = 0;
 
@@ -15,10 +22,101 @@ fn go_on(client: &Client<'_>, first_key: u64) {
     }
 }
 
+/// Replicas come and go, and take turns to lead, each compacting at a pace of its own. Two of them crash.
+pub(crate) fn live(seed: u64) -> Outcome {
+    with_three_idle(seed, Topic::Keyed, |cluster, clients, nemesis| {
+        let (client, mut chance) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, Chance::new(seed, 1));
+        client.set(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "*");
+        client.set(BROKER_RESOURCE, "", "leader.replication.throttled.rate", chance.pick::<&str>(&["4000", "12000"]));
+        client.set(TOPIC_RESOURCE, "keyed", "delete.retention.ms", chance.pick::<&str>(&["0", "200", "2000"]));
+        for broker in ["1", "2", "3"] {
+            client.set(
+                BROKER_RESOURCE,
+                broker,
+                "log.cleaner.backoff.ms",
+                chance.pick::<&str>(&["100", "100", "2000", "9000"]),
+            );
+        }
+        let mut first_key = 0;
+        for value in 0..120 {
+            match chance.below(8) {
+                0..=2 => {
+                    let mut replicas = vec![1, 2, 3];
+                    replicas.rotate_left(chance.below(3) as usize);
+                    replicas.swap(1, chance.between(1, 2) as usize);
+                    replicas.truncate(if chance.one_in(4) { 2 } else { 3 });
+                    client.wish(replicas);
+                }
+                3 if cluster.brokers().iter().all(|it| it.is_running()) => {
+                    client.kill(chance.pick(&cluster.brokers()[1..]));
+                    nemesis.crashes += 1;
+                }
+                3 | 4 => nemesis.start_all(),
+                // The one that is down may have the last seat.
+                _ if !client.has_leader() => nemesis.start_all(),
+                _ => {
+                    let mut record = |_| (first_key + chance.below(24), Some(value).filter(|_| !chance.one_in(3)));
+                    client.put((0..6).map(&mut record).collect());
+                    first_key += 2;
+                }
+            }
+            cluster.world.run_for(ms(chance.between(50, 600)));
+        }
+        nemesis.start_all();
+        client.wish(vec![1, 2, 3]);
+    })
+}
+
+/// K7: a follower that has forgotten in a crash how much is committed shows nothing of a log with holes.
+pub(crate) fn read_a_copy_after_its_crash() {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
+        let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
+        client.move_to(&[3, 1], 2);
+        client.put(vec![(KEY, Some(1)), (KEY, Some(2))]);
+        go_on(&client, 100);
+        // It keeps its seat, in the ELR.
+        client.set(TOPIC_RESOURCE, "keyed", "min.insync.replicas", "2");
+        client.move_to(&[3, 2], 2);
+        client.kill(&brokers[1]);
+        cluster.world.cut(brokers[2].broker, brokers[1].broker);
+        brokers[1].start(1, false);
+        cluster.world.run_for(ms(3_000));
+        client.insist(async |clients, router, place| {
+            router.refresh_from(2).await?;
+            assert!(!load::is_shown_by(clients, router, place, 2).await, "it shows a state that never was");
+            Ok(())
+        });
+    });
+}
+
+/// K9: a replica has the records of a transaction, and its leader no longer the marker.
+pub(crate) fn miss_a_commit_marker() {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
+        let (client, world) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, &cluster.world);
+        client.set(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
+        client.move_to(&[1, 2, 3], 3);
+        let shared = clients.clone();
+        let writer =
+            world.block_on(cluster.clients, move |io| Writer::new(shared.router(io, 0), Topic::Keyed, 0).leave_open());
+        client.kill(&cluster.brokers()[2]);
+        world.run_for(ms(3_000));
+        world.block_on(cluster.clients, move |_| writer.commit());
+        client.put(vec![(KEY, Some(1))]);
+        [100, 1_000].into_iter().for_each(|first_key| go_on(&client, first_key));
+        nemesis.start_all();
+        client.move_to(&[3, 1, 2], 3);
+        client.insist(async |clients, router, place| {
+            let stable = load::stable_end_of(router, place).await?;
+            assert_eq!(stable, clients.known.borrow().end(place), "a transaction is open");
+            Ok::<_, Lost>(())
+        });
+    });
+}
+
 /// K5: a replica that has never seen a tombstone has to know, also after a crash, that some are gone. Else one that has missed them
 /// goes on with its values when this one leads.
 pub(crate) fn lead_with_a_copy() {
-    with_three_idle(Topic::Keyed, |cluster, clients, nemesis| {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
         client.move_to(&[1, 3], 2);
         client.put(vec![(KEY, Some(1))]);
@@ -37,18 +135,22 @@ pub(crate) fn lead_with_a_copy() {
 /// K10: a replica is elected uncleanly in the midst of its catch-up. It lacks a value for the sake of a later one that it has not got,
 /// and another replica still has the first.
 pub(crate) fn elect_half_a_copy() {
-    with_three_idle(Topic::Risky, |cluster, clients, nemesis| {
+    with_three_idle(1, Topic::Risky, |cluster, clients, nemesis| {
         let (client, brokers) = (Client { cluster, clients, place: (Topic::Risky, 0) }, cluster.brokers());
         client.move_to(&[2, 3], 2);
+        // It stays, and by its time the copy's first segment is sealed.
+        client.put(vec![(KEY + 1, Some(1))]);
         client.put(vec![(KEY, Some(1))]);
         client.kill(&brokers[2]);
         go_on(&client, 100);
         client.put(vec![(KEY, Some(2))]);
         go_on(&client, 1_000);
         client.set(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "*");
-        client.set(BROKER_RESOURCE, "2", "leader.replication.throttled.rate", "2000");
+        client.set(BROKER_RESOURCE, "2", "leader.replication.throttled.rate", "200");
         client.move_to(&[2, 3, 1], 1);
-        cluster.world.run_for(ms(3_000));
+        cluster.world.run_for(ms(20_000));
+        let compacted: u64 = brokers[0].stats().iter().map(|it| it.housekeeping.compacted_bytes.get()).sum();
+        assert_eq!(compacted, 0, "K2: half a copy is not compacted");
         client.kill(&brokers[1]);
         client.move_to(&[1, 3, 2], 1);
         client.set(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "");
@@ -64,4 +166,14 @@ fn a_copy_that_leads_after_a_crash_brings_no_deleted_key_back() {
 #[test]
 fn replicas_are_alike_after_half_a_copy_was_elected() {
     elect_half_a_copy();
+}
+
+#[test]
+fn a_copy_shows_nothing_before_it_knows_that_it_has_all() {
+    read_a_copy_after_its_crash();
+}
+
+#[test]
+fn a_transaction_whose_marker_is_compacted_away_is_over() {
+    miss_a_commit_marker();
 }

@@ -108,7 +108,7 @@ enum Finder {
 
 /// Of a sealed segment that is larger than one answer of another replica, and of the last one.
 fn repair_holes(finder: Finder) {
-    with_three_idle(Topic::Kept, |cluster, clients, nemesis| {
+    with_three_idle(1, Topic::Kept, |cluster, clients, nemesis| {
         let (client, broker) = (Client { cluster, clients, place: (Topic::Kept, 0) }, &cluster.brokers()[1]);
         let mut values = 0..;
         let mut write = |batches| {

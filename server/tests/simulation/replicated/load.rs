@@ -366,15 +366,25 @@ pub(super) fn records_of(batch: &BatchView<'_>) -> Vec<(i64, Record)> {
 }
 
 pub(super) async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
-    let partitions = vec![ListOffsetsPartition { partition_index: place.1, timestamp: -2, ..Default::default() }];
+    list_offset(router, place, -2, 0).await
+}
+
+/// What holds for readers of committed records.
+pub(super) async fn stable_end_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
+    list_offset(router, place, -1, 1).await
+}
+
+async fn list_offset(router: &mut Router, place: Place, timestamp: i64, isolation_level: i8) -> Result<i64, Lost> {
+    let partitions = vec![ListOffsetsPartition { partition_index: place.1, timestamp, ..Default::default() }];
     let request = ListOffsetsRequest {
         replica_id: -1,
+        isolation_level,
         topics: vec![ListOffsetsTopic { name: place.0.name().into(), partitions }],
         ..Default::default()
     };
     let answer = router.ask(router.of(place)?.leader, request, 7).await?;
     Some(answer.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset)
-        .filter(|start| *start >= 0)
+        .filter(|offset| *offset >= 0)
         .ok_or(Lost)
 }
 
@@ -395,6 +405,11 @@ async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
             Err(Lost) => router.back_off().await,
         }
     }
+}
+
+/// Whether that replica answers a Fetch without an error.
+pub(super) async fn is_shown_by(clients: &Clients, router: &mut Router, place: Place, replica: i32) -> bool {
+    fetch(clients, router, place, 0, Some(replica)).await.is_ok()
 }
 
 /// Reads all that is known so far from that replica, whether it leads or not.

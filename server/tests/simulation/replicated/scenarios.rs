@@ -9,40 +9,46 @@ use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRe
 use super::known::{Place, Topic};
 use super::load::{self, Clients};
 use super::nemesis::Nemesis;
-use super::{Router, addresses, cluster_of, layout, ms, sweep};
+use super::{Router, addresses, cluster_of, layout, ms, outcome, sweep};
 use crate::chance::Chance;
 use crate::clients::error;
 use crate::cluster::Cluster;
+use crate::seed::Outcome;
 
 const KEPT: Place = (Topic::Kept, 0);
 
 /// Three brokers with three replicas of those topics, two of which have to be in sync, under load. Nothing fails by itself, and
 /// nobody moves partitions.
 fn with_three(controllers: usize, topics: &[Topic], test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>)) {
-    live(controllers, topics, |_, clients| clients.min_insync.set(2), test);
+    live(1, controllers, topics, |_, clients| clients.min_insync.set(2), test);
 }
 
 /// Without load, and with memory for compaction. The first broker is the only controller, and one replica in sync is enough.
-pub(super) fn with_three_idle(topic: Topic, test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>)) {
+pub(super) fn with_three_idle(
+    seed: u64,
+    topic: Topic,
+    test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>),
+) -> Outcome {
     let prepare = |cluster: &Cluster, clients: &Clients| {
         cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
         clients.min_insync.set(1);
         clients.stop();
     };
-    live(1, &[topic], prepare, test);
+    live(seed, 1, &[topic], prepare, test)
 }
 
 fn live(
+    seed: u64,
     controllers: usize,
     topics: &[Topic],
     prepare: impl FnOnce(&Cluster, &Clients),
     test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>),
-) {
+) -> Outcome {
     crate::show_log();
-    let mut chance = Chance::new(1, 0);
-    let cluster = cluster_of(World::new(1, Faults::none()), (0..3).map(|_| layout(&mut chance)).collect());
+    let mut chance = Chance::new(seed, 0);
+    let cluster = cluster_of(World::new(seed, Faults::none()), (0..3).map(|_| layout(&mut chance)).collect());
     cluster.tie_together(controllers);
-    let clients = Clients::new(1, addresses(&cluster), topics, (3, 3), &mut chance);
+    let clients = Clients::new(seed, addresses(&cluster), topics, (3, 3), &mut chance);
     clients.administrates.set(false);
     prepare(&cluster, &clients);
     let mut nemesis = Nemesis::new(&cluster, &clients, chance);
@@ -51,6 +57,7 @@ fn live(
     test(&cluster, &clients, &mut nemesis);
     nemesis.peace();
     sweep(&cluster, &clients);
+    outcome(&cluster, &clients, nemesis)
 }
 
 #[test]

@@ -25,7 +25,7 @@ pub(super) struct Client<'a> {
 
 impl Client<'_> {
     /// Until it succeeds.
-    fn insist(&self, act: impl AsyncFn(&Clients, &mut Router, Place) -> Result<(), Lost> + 'static) {
+    pub(super) fn insist(&self, act: impl AsyncFn(&Clients, &mut Router, Place) -> Result<(), Lost> + 'static) {
         let (clients, place) = (self.clients.clone(), self.place);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
@@ -65,6 +65,24 @@ impl Client<'_> {
             let told: IncrementalAlterConfigsResponse<'_> = answer.message();
             (told.responses[0].error_code == 0).then_some(()).ok_or(Lost)
         });
+    }
+
+    /// Asks for these replicas, and that the first lead if it can. Nothing is waited for.
+    pub(super) fn wish(&self, replicas: Vec<i32>) {
+        self.insist(async move |_, router, place| {
+            load::reassign(router, place, Some(replicas.clone())).await?;
+            load::elect_preferred(router).await
+        });
+    }
+
+    /// Whether the controller's node shows one that runs.
+    pub(super) fn has_leader(&self) -> bool {
+        let (clients, place) = (self.clients.clone(), self.place);
+        let leader = self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            router.refresh_from(1).await.and_then(|()| router.of(place)).map(|shown| shown.leader)
+        });
+        self.cluster.brokers().iter().any(|it| it.is_running() && leader.as_ref().ok() == Some(&it.node_id))
     }
 
     pub(super) fn kill(&self, broker: &Broker) {

@@ -15,7 +15,9 @@ use engine::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRe
 use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use engine::protocol::messages::describe_groups::DescribeGroupsRequest;
 use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
-use engine::protocol::messages::describe_topic_partitions::DescribeTopicPartitionsRequest;
+use engine::protocol::messages::describe_topic_partitions::{
+    DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
+};
 use engine::protocol::messages::describe_transactions::DescribeTransactionsRequest;
 use engine::protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
 use engine::protocol::messages::end_txn::EndTxnRequest;
@@ -92,6 +94,10 @@ fn acls_are_obeyed_by_every_handler() {
         let readable =
             paged.topics.iter().find(|topic| topic.name.as_deref() == Some("readable")).expect("it is there");
         assert_eq!(readable.topic_authorized_operations, 1 << 3 | 1 << 8, "to read is to describe");
+        let topics = vec![TopicRequest { name: "readable".into() }];
+        let cursor = Some(RequestCursor { topic_name: "other".into(), partition_index: 0 });
+        let paged = client.ask(&DescribeTopicPartitionsRequest { topics, cursor, ..page }, 0).await;
+        assert_eq!(paged.topics[0].error_code, E::InvalidRequest.code(), "the cursor is in no topic that is asked for");
 
         let cluster_denied = E::ClusterAuthorizationFailed.code();
         let created = client.ask(&CreateAclsRequest { creations: vec![acl(2, "x", "User:x", 2, 3)] }, 3).await;

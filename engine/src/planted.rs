@@ -34,6 +34,8 @@ pub enum Bug {
     TransactionsStayOpen,
     /// A follower is asked into the ISR wherever its log ends (`expand-behind-source`).
     ExpandBehindAll,
+    /// A follower whose journal has lost records goes on behind them (`ack-past-hole`, `hole-matches-any` of the model `replication`).
+    AckPastHole,
     /// A hole is filled with batches of any epoch (`repair-any-epoch` of the model `replication`).
     RepairAnyEpoch,
     /// A follower takes batches before the bounds that come with them are durable (K5, K7).
@@ -248,7 +250,7 @@ pub enum Bug {
     StaleElr,
     /// Any process of a broker joins the ISR for the one that was in sync (`alter-without-incarnation`).
     AlterWithoutIncarnation,
-    /// A broker registers without being fenced (`restart-keeps-epoch`).
+    /// A broker registers without being fenced (`restart-keeps-epoch`, `register-before-fence`).
     RestartKeepsEpoch,
     /// A leader forgets whom it has asked for when that is refused (`drop-pending-on-reject`).
     DropPendingOnReject,
@@ -276,6 +278,8 @@ pub enum Bug {
     NoWithdraw,
     /// Only members of the ISR are elected (`elr-never-elected`).
     ElrNeverElected,
+    /// A replica without a seat is elected beside a member of the ELR (`unclean-beside-a-seat`).
+    UncleanBesideSeat,
     /// An unclean election does not say that it is one (`unclean-unmarked`).
     UncleanUnmarked,
     /// A high watermark outlives an unclean election (`hw-kept-across-unclean`).
@@ -342,14 +346,15 @@ impl Bug {
     ];
 
     /// Errors of a cluster's brokers that seeds of the simulation of `server` find. Its scenarios plant some more.
-    pub const OF_CLUSTERS: [Bug; 3] =
-        [Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
+    pub const OF_CLUSTERS: [Bug; 4] =
+        [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
 
     /// Errors of the model `compaction` that need several replicas, and that seeds of the simulation of `server` find.
     pub const OF_COMPACTED_REPLICAS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
 
     /// Errors of the model `replication`: `engine/tests/cluster` plants them.
-    pub const OF_REPLICATION: [Bug; 33] = [
+    pub const OF_REPLICATION: [Bug; 34] = [
+        Bug::UncleanBesideSeat,
         Bug::AlterBeforeCommit,
         Bug::ExpandBehindAll,
         Bug::HwOverCommittedIsr,

@@ -134,7 +134,9 @@ impl<'a> Change<'a> {
         if !(self.after.isr.contains(&leader) && may_lead) {
             self.elect();
         }
-        let Change { before, mut after, is_new_epoch_due, .. } = self;
+        let Change { image, before, mut after, is_new_epoch_due, .. } = self;
+        let is_clean = after.unclean_epoch == before.unclean_epoch;
+        assert!(is_clean || before.seats().all(|seat| image.is_fenced(seat)), "S10: no unclean election beside a seat");
         // A replica that is taken away gives up its log. A leader must not go on by what that has acknowledged, if it is back.
         let has_lost_replica = before.replicas.iter().any(|replica| !after.replicas.contains(replica));
         after.leader_epoch += i32::from(after.leader != before.leader || has_lost_replica);
@@ -165,6 +167,11 @@ impl<'a> Change<'a> {
         };
         let of_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
         let of_elr = first_unfenced(&self.after.elr).filter(|_| of_isr.is_none() && !planted!(ElrNeverElected));
+        let any = of_elr.filter(|_| planted!(UncleanBesideSeat)).and_then(|_| first_unfenced(&self.after.replicas));
+        if let Some(replica) = any.filter(|replica| !self.after.elr.contains(replica)) {
+            (self.after.isr, self.after.elr, self.after.leader) = (vec![replica], Vec::new(), replica);
+            return self.after.unclean_epoch = self.before.leader_epoch + 1;
+        }
         self.after.leader = of_isr.or(of_elr).unwrap_or(NO_LEADER);
         if let Some(member) = of_elr {
             self.after.isr = vec![member];

@@ -11,7 +11,7 @@ use engine::planted::{Bug, plant};
 
 use crate::replicated::{compacted, wake_a_coordinator};
 use crate::report::{Kind, judge, text_of};
-use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, THREE, setting};
+use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE, setting};
 
 /// They need groups or transactions: for the workload that has them.
 const OF_COORDINATORS: [Bug; 7] = [
@@ -123,6 +123,8 @@ fn planted_bugs_are_found() {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
+        } else if bug == Bug::AckPastHole {
+            REPAIRS
         } else if Bug::OF_COMPACTED_REPLICAS.contains(&bug) {
             COMPACTED
         } else if Bug::OF_CLUSTERS.contains(&bug) {

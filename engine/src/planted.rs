@@ -326,6 +326,8 @@ pub enum Bug {
     IdentityNotDurable,
     /// A voter acknowledges an entry, or gives its vote, before that is durable.
     AcknowledgesEntryEarly,
+    /// An older copy of a voter's disk votes until it meets the leader under which it had more.
+    OlderDiskVotes,
     /// A new leader of the quorum decides before it has applied what its predecessors committed.
     DecidesBeforeOwnEntry,
     /// The controller replies when it has proposed.
@@ -334,7 +336,8 @@ pub enum Bug {
 
 impl Bug {
     /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
-    pub const OF_QUORUM: [Bug; 8] = [
+    pub const OF_QUORUM: [Bug; 9] = [
+        Bug::OlderDiskVotes,
         Bug::AbandonWithEntry,
         Bug::AbandonKeepsDirectory,
         Bug::OfferBeforeDurable,

@@ -91,6 +91,8 @@ pub struct Member {
     /// The offset of the image that clients see, likewise.
     shown: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
+    /// See [`Beat::stored`].
+    pub(super) stored: Cell<u64>,
     /// Rings when it has joined, has a new image, or hears the controller.
     changed: Bell,
     listener: RefCell<Option<Listener>>,
@@ -359,6 +361,7 @@ impl Member {
                     sent: io.now(),
                     directory_id,
                     has_vote: image.voters.get(&broker).is_some_and(|voter| voter.directory_id == directory_id),
+                    stored: self.stored.get(),
                     applied: image.offset,
                     shown: self.shown(),
                     receiving: self.receiving.get(),

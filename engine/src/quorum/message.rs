@@ -21,8 +21,8 @@ pub(super) enum Message {
     /// To a blank node that has no part in the founding of a cluster that runs; and to a node of an older cluster epoch. With all of
     /// these epochs but the first.
     Welcome(Founding, Vec<u32>),
-    /// Between voters.
-    Raft(raft::eraftpb::Message),
+    /// Between voters. With the greatest [`Beat::stored`] that the sender has had from the receiver's directory.
+    Raft(raft::eraftpb::Message, u64),
     /// From every node to each voter.
     Beat(Beat),
     /// From the active controller.
@@ -45,7 +45,7 @@ pub(super) enum Message {
 variants!(Message {
     1 => Hello(hello),
     2 => Welcome(founding, cluster_epochs),
-    3 => Raft(message),
+    3 => Raft(message, stored),
     4 => Beat(beat),
     5 => Word(word),
     6 => Register(registration, echo),
@@ -66,6 +66,8 @@ pub(super) struct Beat {
     pub directory_id: Uuid,
     /// Whether its newest image names it as a voter: else Raft may not reach it.
     pub has_vote: bool,
+    /// The last entry that it knows to be committed, of those in its own log: it never has fewer again.
+    pub stored: u64,
     /// The offset of its newest image.
     pub applied: i64,
     /// That of the one which its clients see.
@@ -75,7 +77,7 @@ pub(super) struct Beat {
     /// Its broker's, if it has one.
     pub heartbeat: Option<Heartbeat>,
 }
-fields!(Beat { sent, directory_id, has_vote, applied, shown, receiving, heartbeat });
+fields!(Beat { sent, directory_id, has_vote, stored, applied, shown, receiving, heartbeat });
 
 /// The sender is the active controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,6 +5,7 @@
 //! state that Raft may start from. When the entries have grown a snapshot takes their place, in new files. Those
 //! behind it are all in memory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -73,6 +74,8 @@ pub(super) enum Note {
     ClusterEpochs(Vec<u32>),
     /// The founding can never have a majority (F6).
     Doomed,
+    /// By their ids in Raft: the last committed entry that other voters have said to have on stable storage.
+    Others(BTreeMap<u64, u64>),
 }
 variants!(Note {
     1 => Identity(identity),
@@ -85,6 +88,7 @@ variants!(Note {
     8 => Records(records),
     9 => ClusterEpochs(epochs),
     10 => Doomed,
+    11 => Others(stored),
 });
 
 impl Field for Entry {
@@ -106,6 +110,8 @@ pub(super) struct Kept {
     pub founding: Option<Founding>,
     pub cluster_epochs: Vec<u32>,
     pub is_doomed: bool,
+    /// See [`Note::Others`].
+    pub others: BTreeMap<u64, u64>,
     /// The last process that is known to be registered, and all since.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
@@ -156,6 +162,7 @@ impl Kept {
             Note::Founding(founding) => self.founding.replace(founding).is_none().then_some(())?,
             Note::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
             Note::Doomed => self.is_doomed = true,
+            Note::Others(stored) => self.others = stored,
             Note::Started(incarnation) => self.incarnations.push(incarnation),
             Note::Registered(incarnation) => self.incarnations = vec![incarnation],
             Note::Vote(term, vote, commit) => {
@@ -280,6 +287,8 @@ impl RaftLog {
         terms: u64,
     ) -> io::Result<()> {
         (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        // They give up their entries when they hear of it.
+        self.kept.others.clear();
         let term = self.kept.hard_state.term + terms;
         self.kept = self.write_anew(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
         Ok(())
@@ -371,6 +380,7 @@ impl RaftLog {
         later: &[Entry],
     ) -> io::Result<Kept> {
         let (mut notes, index) = (self.kept.head(), image.offset as u64);
+        notes.push(Note::Others(self.kept.others.clone()));
         notes.push(Note::Snapshot(index, term));
         notes.extend(snapshot_batches(image).into_iter().map(|(_, records)| Note::Records(records)));
         notes.push(Note::Vote(state.term, state.vote, index));

@@ -146,8 +146,8 @@ impl<'a> Round<'a> {
                     Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
                         self.meet(from, message, &mut parts).await?
                     }
-                    Event::Message(_, Message::Raft(message), _)
-                        if let Some(lost) = parts.voter.lost_entry(&message) =>
+                    Event::Message(_, Message::Raft(message, stored), _)
+                        if let Some(lost) = parts.voter.lost_entry(&message, stored) =>
                     {
                         return self.give_up_vote(parts.voter.log(), lost).await;
                     }
@@ -167,6 +167,7 @@ impl<'a> Round<'a> {
                 .voter
                 .compact_if_grown(&parts.active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES))
                 .await?;
+            parts.voter.keep_others().await?;
             self.say_hello(false);
             self.look_at_founding(parts.voter.log()).await?;
             let last_news = self.member.controller_heard().max(self.turned_away);
@@ -208,7 +209,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// An older copy of a disk has forgotten entries and votes. The next controller could not tell, so that the copy has to say so itself.
+    /// An older copy of a disk has forgotten entries and votes: with it a voter that is behind would be a majority.
     async fn give_up_vote(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
         let (last, node_id) = (log.kept().last_index(), self.identity.node_id);
         log.become_other(random_id(&mut || self.io.random_u64())).await?;
@@ -273,7 +274,7 @@ impl<'a> Round<'a> {
                 self.peers.answer(from, Message::Welcome(founding.clone(), voter.log().kept().cluster_epochs.clone()));
             }
             Message::Hello(hello) => self.hear(from, hello),
-            Message::Raft(message) => voter.step(from.node_id, message, active),
+            Message::Raft(message, _) => voter.step(from.node_id, message, active),
             Message::Beat(beat) => self.answer_beat(from, beat, parts),
             Message::Register(registration, echo) => {
                 drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
@@ -302,6 +303,7 @@ impl<'a> Round<'a> {
     fn answer_beat(&self, from: Sender, beat: Beat, Parts { voter, active, desk, .. }: &mut Parts) {
         let image = active.image().clone();
         desk.on_beat(from, beat, &image);
+        voter.on_stored(beat.directory_id, beat.stored);
         beat.heartbeat.into_iter().for_each(|heartbeat| active.sessions.on_heartbeat(self.io.now(), &image, heartbeat));
         let term = active.term().filter(|term| Some(*term) == voter.active_term());
         if let Some((term, nonce)) = term.zip(active.sessions.nonce()) {
@@ -330,9 +332,10 @@ impl<'a> Round<'a> {
 
     /// Has written and sent what Raft wants, and shows what is committed.
     async fn advance(&mut self, Parts { founding, voter, active, desk, .. }: &mut Parts) -> io::Result<()> {
-        for entry in voter.advance(|to, message| self.peers.send(to, Message::Raft(message))).await? {
+        for entry in voter.advance(|to, message, stored| self.peers.send(to, Message::Raft(message, stored))).await? {
             active.apply(entry.index, entry.term, entry.data)?;
         }
+        self.member.stored.set(voter.stored());
         let (image, own) = (active.image().clone(), self.peers.own());
         // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.
         let term = voter.active_term().filter(|term| *term == active.applied_term() || planted!(DecidesBeforeOwnEntry));

@@ -5,6 +5,9 @@
 //! Who votes, the image says. Every majority of a set of voters meets every majority of the next, since they differ by one node, and the
 //! next change is only decided when that is applied. An image that is ahead of the log does no harm: a majority of the set before it has
 //! the entry that made its set, and votes for nobody without that.
+//!
+//! Raft takes disks for ones that never go back. So each voter remembers how far the others have come, and tells them with each message:
+//! an older copy of a disk learns that it is one before it gives a vote, or counts one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,10 +20,11 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
 use super::active::Active;
 use super::founding::Founding;
-use super::raft_log::{RaftLog, quorum_id};
+use super::raft_log::{Note, RaftLog, quorum_id};
 use crate::io::{Instant, Io};
 use crate::link::field::{Encoder, Field};
 use crate::metadata::MetadataImage;
+use crate::protocol::Uuid;
 
 const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
@@ -30,6 +34,8 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 /// When the leader is known to be dead the others campaign by their rank, so far apart; and once more after that.
 const RANK_PAUSE: Duration = Duration::from_millis(40);
 const CAMPAIGN_AGAIN: Duration = Duration::from_millis(100);
+/// How far the others have come is written so often at most.
+const KEEP_OTHERS_EVERY: Duration = Duration::from_secs(5);
 
 /// All that voters send each other, by its number in a frame.
 const TYPES: [MessageType; 9] = [
@@ -77,6 +83,9 @@ pub(super) struct Voter {
     nodes: BTreeMap<u64, i32>,
     /// When each has last answered it as the leader.
     answered: BTreeMap<u64, Instant>,
+    /// See [`Note::Others`]; and when that may be written next.
+    others: BTreeMap<u64, u64>,
+    others_due: Instant,
     /// The image that Raft takes for a snapshot.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
@@ -104,6 +113,7 @@ impl Voter {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let others = log.kept().others.clone();
         let node = RawNode::new(&config, log, &logger).expect("the config is valid");
         Voter {
             io: io.clone(),
@@ -111,6 +121,8 @@ impl Voter {
             voters: nodes.keys().copied().collect(),
             nodes,
             answered: BTreeMap::new(),
+            others,
+            others_due: io.now(),
             restoring: None,
             next_tick: io.now() + TICK,
             election_ticks: ELECTION_TICKS,
@@ -197,12 +209,40 @@ impl Voter {
         }
     }
 
-    /// The entry that it had acknowledged, if the message shows that its log lacks that: the log is an older copy.
-    pub(super) fn lost_entry(&self, message: &Message) -> Option<u64> {
+    /// The last committed entry of its own log. To be asked after [`Voter::advance`], when all of that is durable.
+    pub(super) fn stored(&self) -> u64 {
+        self.node.raft.raft_log.committed.min(self.node.store().kept().last_index())
+    }
+
+    /// The node with that directory has said its [`Voter::stored`].
+    pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
+        let id = quorum_id(directory_id);
+        if id != self.node.raft.id && stored > self.others.get(&id).copied().unwrap_or(0) {
+            self.others.insert(id, stored);
+        }
+    }
+
+    /// Makes that durable now and then: all voters may lose their power together.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    pub(super) async fn keep_others(&mut self) -> io::Result<()> {
+        if self.io.now() < self.others_due || !self.has_vote() || self.node.store().kept().others == self.others {
+            return Ok(());
+        }
+        self.others_due = self.io.now() + KEEP_OTHERS_EVERY;
+        let note = Note::Others(self.others.clone());
+        self.log().keep(vec![note]).await
+    }
+
+    /// An entry that its directory has had, if the message shows that its log lacks that: the log is an older copy. Its sender has
+    /// heard that it has `stored`.
+    pub(super) fn lost_entry(&self, message: &Message, stored: u64) -> Option<u64> {
         let raft = &self.node.raft;
         let is_of_leader = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
-        Some(message.commit)
-            .filter(|commit| is_of_leader && message.to == raft.id && *commit > raft.raft_log.last_index())
+        let stored = if planted!(OlderDiskVotes) { 0 } else { stored };
+        let had = if is_of_leader { stored.max(message.commit) } else { stored };
+        (message.to == raft.id && had > raft.raft_log.last_index()).then_some(had)
     }
 
     /// Takes a message of that node, which shows no lost entry. One for another directory of this node counts for nothing.
@@ -257,11 +297,12 @@ impl Voter {
     }
 
     /// Does all that Raft has decided. Gives the entries that are committed since, which the caller applies before it asks anything.
+    /// `send` is given a node, its message, and how far that is known to have come.
     ///
     /// # Errors
     /// The disk has failed.
-    pub(super) async fn advance(&mut self, send: impl Fn(i32, Message)) -> io::Result<Vec<Entry>> {
-        let nodes = &self.nodes;
+    pub(super) async fn advance(&mut self, send: impl Fn(i32, Message, u64)) -> io::Result<Vec<Entry>> {
+        let (nodes, others) = (&self.nodes, &self.others);
         let mut behind = Vec::new();
         let mut send = |messages: Vec<Message>| {
             for mut message in messages {
@@ -269,7 +310,8 @@ impl Voter {
                     message.index = message.take_snapshot().get_metadata().index;
                     behind.push(message.to);
                 }
-                send(nodes[&message.to], message);
+                let stored = others.get(&message.to).copied().unwrap_or(0);
+                send(nodes[&message.to], message, stored);
             }
         };
         let restoring = self.restoring.take();

@@ -458,6 +458,37 @@ fn a_blank_disk_has_no_vote() {
     cluster.wait_for("a controller", ms(3_000), |it| it.active().is_some());
 }
 
+/// With a voter that has missed the last entries it would be a majority without them. The copy is of a process that goes on, and all
+/// lose their power, so that only a disk can remember.
+#[test]
+fn an_older_copy_of_a_disk_has_no_vote() {
+    for seed in 0..4 {
+        let mut cluster = Cluster::whole(seed);
+        let active = cluster.active().expect("it is whole");
+        let (copied, behind) = if seed < 2 { (active, (active + 1) % 3) } else { ((active + 1) % 3, (active + 2) % 3) };
+        let machine = cluster.nodes[copied].machine;
+        for (path, _) in cluster.world.files(machine) {
+            let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all is there"));
+            cluster.world.put_file(machine, &copy, &cluster.world.file_content(machine, &path).expect("it is there"));
+        }
+        cluster.ask(active, 1);
+        cluster.run_for(ms(6_000));
+        cluster.world.crash(cluster.nodes[behind].machine, CrashKind::PowerLoss);
+        cluster.ask(active, 1);
+        cluster.wait_for("a topic", ms(3_000), |it| it.made.borrow().len() == 3);
+        let running: Vec<_> = cluster.running().map(|(_, node)| node.machine).collect();
+        running.into_iter().for_each(|machine| cluster.world.crash(machine, CrashKind::PowerLoss));
+        cluster.nodes[copied].directory = "/copy".to_owned();
+        [copied, behind].into_iter().for_each(|id| cluster.start(id));
+        cluster.run_for(ms(5_000));
+        assert_eq!(cluster.active(), None);
+        assert!(cluster.nodes[copied].error.take().is_some_and(|why| why.contains("older copy")));
+        cluster.start(3 - copied - behind);
+        cluster.wait_for("a controller", ms(5_000), |it| it.active().is_some());
+        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("there is one")].member.image());
+    }
+}
+
 #[test]
 fn a_lost_disk_of_a_voter_is_replaced() {
     for seed in 0..4 {
@@ -567,6 +598,7 @@ fn planted_bugs_are_found() {
             ("power loss", scenario),
             ("sent again", a_request_that_is_sent_again_is_decided_once),
             ("woken", a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own),
+            ("older copy", an_older_copy_of_a_disk_has_no_vote),
             ("abandoned", a_founding_that_has_lost_its_disks_half_way_is_abandoned),
             ("founder's disk", a_founder_offers_nothing_that_it_has_not_stored),
         ],

@@ -42,6 +42,8 @@ pub enum Bug {
     BoundsNotCheckpointed,
     /// A batch with the sequence of one in a transaction that has ended is answered as its repetition.
     RepeatsEndedTransaction,
+    /// A coordinator tells a producer that it has no transaction, without proof that it still is the coordinator.
+    DeposedCoordinatorRefuses,
     /// Keep-alives that have waited while the process stood still count as if they were new.
     WaitingKeepAliveCounts,
     /// A compacted replica goes on with its log after an unclean election (K10).

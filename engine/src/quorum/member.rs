@@ -38,6 +38,8 @@ const SOON: Duration = Duration::from_millis(50);
 /// What comes while so much is unread is dropped: all of it is sent again.
 const UNREAD_BYTES: usize = 32 << 20;
 const UNREAD_EVENTS: usize = 10_000;
+/// More leases than these do not wait for their images: the next beat brings another.
+const WAITING_LEASES: usize = 16;
 
 /// What a member is started with.
 #[derive(Debug, Clone)]
@@ -107,6 +109,8 @@ pub struct Member {
     is_ready: Cell<bool>,
     is_stopping: Cell<bool>,
     has_had_lease: Cell<bool>,
+    /// Those that wait until the shards have the image with that offset.
+    leases: RefCell<VecDeque<(i64, Lease)>>,
     /// See [`Beat::receiving`].
     receiving: Cell<Option<(u64, u32)>>,
     /// The last nonce of each voter.
@@ -224,6 +228,7 @@ impl Member {
     /// Clients see the image with that offset.
     pub(crate) fn on_shown(&self, offset: i64) {
         self.shown.set(Some(offset));
+        self.pass_on_leases();
         self.ring_all();
     }
 
@@ -324,7 +329,16 @@ impl Member {
         if self.nonces.borrow_mut().insert(node_id, nonce) != Some(nonce) {
             self.ring_all();
         }
-        if let Some(lease) = lease {
+        if self.leases.borrow().len() < WAITING_LEASES {
+            self.leases.borrow_mut().extend(lease.map(|lease| (committed, lease)));
+        }
+        self.pass_on_leases();
+    }
+
+    /// A lease holds of the image that the controller had: the broker may have been fenced, and lost its partitions, just before.
+    fn pass_on_leases(&self) {
+        let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.shown());
+        while let Some((_, lease)) = next() {
             self.pass_on(News::Lease(lease));
             self.has_had_lease.set(true);
         }

@@ -199,6 +199,11 @@ impl Voter {
         if is_due && self.has_vote() && self.node.raft.leader_id == INVALID_ID {
             self.node.campaign().expect("a voter may campaign");
         }
+        // The others have all campaigned meanwhile. Their answers that have waited in sockets would pass for a majority's of now.
+        let is_overslept = now.since(self.next_tick) > TICK * 2 * ELECTION_TICKS as u32;
+        if is_overslept && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
+            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
+        }
         if now >= self.next_tick {
             self.next_tick = if now.since(self.next_tick) < TICK { self.next_tick + TICK } else { now + TICK };
             if self.node.raft.election_elapsed == 0 {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::planted::{Bug, plant};
 
-use crate::replicated::{compacted, wake_a_coordinator};
+use crate::replicated::{commit_nothing_at_a_coordinator_that_is_cut_off, compacted, wake_a_coordinator};
 use crate::report::{Kind, judge, text_of};
 use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE, setting};
 
@@ -148,7 +148,8 @@ fn planted_bugs_are_found() {
 
 #[test]
 fn planted_bugs_of_clusters_are_found_by_scenarios() {
-    let scenarios: [(Bug, fn(), &str); 8] = [
+    let scenarios: [(Bug, fn(), &str); 9] = [
+        (Bug::DeposedCoordinatorRefuses, commit_nothing_at_a_coordinator_that_is_cut_off, "it ends a producer"),
         (Bug::WaitingKeepAliveCounts, wake_a_coordinator, "right: NotCoordinator"),
         (Bug::BoundsNotCheckpointed, compacted::lead_with_a_copy, "only compaction leaves a gap"),
         (Bug::HolesNotInherited, compacted::read_a_copy_after_its_crash, "a state that never was"),

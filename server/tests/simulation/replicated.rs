@@ -34,7 +34,7 @@ use load::Clients;
 use nemesis::Nemesis;
 pub(crate) use router::Router;
 #[cfg(feature = "planted")]
-pub(crate) use scenarios::wake_a_coordinator;
+pub(crate) use scenarios::{commit_nothing_at_a_coordinator_that_is_cut_off, wake_a_coordinator};
 
 /// Each seed acknowledges at least so many records; with transactions, of these.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;

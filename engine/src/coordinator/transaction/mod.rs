@@ -269,10 +269,16 @@ impl TransactionCoordinator {
             }
             TransactionRequest::End { transactional_id, producer, committed, bumps_epoch, spare_id } => {
                 let end = End { producer, committed, spare_id };
-                match bumps_epoch {
+                let answer = match bumps_epoch {
                     true => self.end_and_bump(&transactional_id, &end, now_ms, &mut step),
                     false => self.end(&transactional_id, &end, now_ms, &mut step),
+                };
+                // That ends a producer for good, and a coordinator that is deposed says it of a transaction that its successor has
+                // begun. So the answer waits for a record, which only a leader can commit.
+                if answer == Err(ErrorCode::InvalidTxnState) && !planted!(DeposedCoordinatorRefuses) {
+                    step.records.push(self.ids[&transactional_id].record(&transactional_id));
                 }
+                answer
             }
             TransactionRequest::Describe { transactional_id } => {
                 let found = self.ids.get(&transactional_id).cloned();

@@ -65,15 +65,21 @@ impl Writer {
 
     /// Begins a transaction with records of the key 0 in the first partition. For one of even number, without faults.
     pub(super) async fn leave_open(mut self) -> Writer {
-        while self.begin_anew().await.is_err() {
-            self.router.back_off().await;
-        }
+        self.begin().await;
         self.router.back_off().await;
         self.until_done(async |it| it.produce(0, 0).await).await.expect("it is taken");
         self
     }
 
-    /// Likewise.
+    /// Has its producer id; gives its coordinator.
+    pub(super) async fn begin(&mut self) -> i32 {
+        while self.begin_anew().await.is_err() {
+            self.router.back_off().await;
+        }
+        self.coordinator
+    }
+
+    /// Without faults.
     pub(super) async fn commit(mut self) {
         self.until_done(async |it| it.end(true).await).await.expect("it is committed");
     }
@@ -163,7 +169,7 @@ impl Writer {
         Ok(error(answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
     }
 
-    async fn end(&mut self, committed: bool) -> Result<ErrorCode, Lost> {
+    pub(super) async fn end(&mut self, committed: bool) -> Result<ErrorCode, Lost> {
         let (producer_id, producer_epoch) = self.producer;
         let request =
             EndTxnRequest { transactional_id: self.id.clone().into(), producer_id, producer_epoch, committed };

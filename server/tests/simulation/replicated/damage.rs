@@ -124,7 +124,6 @@ fn repair_holes(finder: Finder) {
             client.set(BROKER_RESOURCE, "", "log.scrub.interval.ms", "-1");
         }
         write(60);
-        client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");
         stop();
         let mut segments = cluster.world.files(broker.broker);
         segments.retain(|(path, bytes)| is_segment(path) && *bytes > 0);
@@ -140,6 +139,7 @@ fn repair_holes(finder: Finder) {
         // The open segment's index is written with its hole before anybody reads there.
         nemesis.start_all();
         client.move_to(&[1, 2, 3], 3);
+        client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");
         write(3);
         for _ in 0..2 {
             stop();

@@ -6,6 +6,7 @@ use engine::io::sim::{CrashKind, Faults, World};
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 
+use super::atomic::Writer;
 use super::known::{Place, Topic};
 use super::load::{self, Clients};
 use super::nemesis::Nemesis;
@@ -82,9 +83,12 @@ fn groups_commit_while_all_disks_are_full() {
         // Producers leave a fiftieth of a disk.
         for broker in cluster.brokers() {
             cluster.world.put_file(broker.broker, "/data/of-others".as_ref(), &vec![0; 50 << 20]);
-            broker.fill_disks(None, 1 << 20);
         }
-        cluster.world.run_for(ms(5_000));
+        // Until each core has used up what it was given before, and has looked again.
+        for _ in 0..300 {
+            cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 900 << 10));
+            cluster.world.run_for(ms(50));
+        }
         let progress = || (clients.known.borrow().end(KEPT), clients.members.groups.borrow().counts().0);
         let (end, commits) = progress();
         assert!(cluster.world.run_until(ms(20_000), || progress().1 > commits + 20), "{}", nemesis.state());
@@ -170,4 +174,26 @@ pub(crate) fn wake_a_coordinator() {
 #[test]
 fn a_coordinator_that_wakes_does_not_answer_by_what_it_knew() {
     wake_a_coordinator();
+}
+
+/// Within its lease a coordinator cannot know whether another has begun a transaction since.
+pub(crate) fn commit_nothing_at_a_coordinator_that_is_cut_off() {
+    with_three(3, &[Topic::Kept], |cluster, clients, _| {
+        let clients = clients.clone();
+        let (mut writer, coordinator) = cluster.world.block_on(cluster.clients, move |io| async move {
+            let mut writer = Writer::new(clients.router(io, 0), Topic::Kept, 0);
+            let coordinator = writer.begin().await;
+            assert_eq!(writer.end(true).await.ok(), Some(ErrorCode::InvalidTxnState));
+            (writer, coordinator)
+        });
+        let (own, others): (Vec<_>, Vec<_>) = cluster.brokers().iter().partition(|it| it.node_id == coordinator);
+        others.iter().for_each(|other| cluster.world.cut(own[0].broker, other.broker));
+        let told = cluster.world.block_on(cluster.clients, move |_| async move { writer.end(true).await.ok() });
+        assert_ne!(told, Some(ErrorCode::InvalidTxnState), "it ends a producer unconfirmed");
+    });
+}
+
+#[test]
+fn a_coordinator_that_is_cut_off_ends_no_producer() {
+    commit_nothing_at_a_coordinator_that_is_cut_off();
 }

@@ -288,6 +288,23 @@ pub(super) async fn send(
     Ok(())
 }
 
+/// Writes to a topic that nobody reads, until no replica has taken anything for a while.
+pub(super) async fn fill_disks(clients: Rc<Clients>, io: Io) {
+    let mut router = clients.router(io.clone(), 0);
+    while clients.create(&mut router, Topic::Risky.name()).await.is_err() {
+        router.back_off().await;
+    }
+    let (mut taken, mut keys) = (io.now(), 0..);
+    while io.now().since(taken) < ms(10_000) {
+        let records: Vec<Record> = keys.by_ref().take(300).map(|key| (key, Some(19))).collect();
+        let batch = batch_of(&io, &records, (-1, -1, -1), false);
+        match send(&clients, &mut router, (Topic::Risky, 0), &mut [(Vec::new(), batch)].into()).await {
+            Ok(()) => taken = io.now(),
+            Err(Lost) => router.back_off().await,
+        }
+    }
+}
+
 /// What one Fetch has brought.
 #[derive(Default)]
 struct Fetched {

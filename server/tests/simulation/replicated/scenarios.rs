@@ -79,16 +79,18 @@ fn a_leader_whose_disk_is_full_hands_over() {
 
 #[test]
 fn groups_commit_while_all_disks_are_full() {
-    with_three(3, &[Topic::Atomic, Topic::Kept], |cluster, clients, nemesis| {
-        // Producers leave a fiftieth of a disk.
+    // Producers leave a fiftieth of a disk. It is small from the start: room that is dealt out is not taken back.
+    let prepare = |cluster: &Cluster, clients: &Clients| {
+        clients.min_insync.set(2);
         for broker in cluster.brokers() {
-            cluster.world.put_file(broker.broker, "/data/of-others".as_ref(), &vec![0; 50 << 20]);
+            broker.resize(1 << 20, 32 << 20);
+            cluster.world.put_file(broker.broker, "/of-others".as_ref(), &vec![0; 60 << 20]);
+            broker.fill_disks(None, 40 << 20);
         }
-        // Until each core has used up what it was given before, and has looked again.
-        for _ in 0..300 {
-            cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 900 << 10));
-            cluster.world.run_for(ms(50));
-        }
+    };
+    live(1, 3, &[Topic::Atomic, Topic::Kept], prepare, |cluster, clients, nemesis| {
+        let shared = clients.clone();
+        cluster.world.block_on(cluster.clients, move |io| load::fill_disks(shared, io));
         let progress = || (clients.known.borrow().end(KEPT), clients.members.groups.borrow().counts().0);
         let (end, commits) = progress();
         assert!(cluster.world.run_until(ms(20_000), || progress().1 > commits + 20), "{}", nemesis.state());

@@ -92,8 +92,8 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
     let (file, runs) = match disk.files(io).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let dir = log.borrow().dir().clone();
-            let closed = segment::load_index(io, &dir, &segment).await?;
-            (None, closed.into_iter().chain(segment.open_run).collect())
+            let closed = segment::read_index(io, &dir, &segment).await?;
+            (None, closed.into_iter().flatten().chain(segment.open_run).collect())
         }
         files => files.map(|(file, runs)| (Some(file), runs))?,
     };

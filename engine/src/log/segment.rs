@@ -708,7 +708,7 @@ async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
 }
 
 /// The entries of a segment's index file; none for those that are damaged.
-async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Option<Run>>> {
+pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Option<Run>>> {
     if segment.runs == 0 {
         return Ok(Vec::new());
     }

@@ -279,6 +279,7 @@ impl Member {
     pub(super) fn set_image(&self, image: Arc<MetadataImage>, delta: MetadataDelta) {
         self.delta.borrow_mut().iter_mut().for_each(|all| all.add(&delta));
         self.image.replace(image);
+        self.pass_on_leases();
         self.ring_all();
     }
 

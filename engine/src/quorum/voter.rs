@@ -9,8 +9,10 @@
 //! Raft takes disks for ones that never go back. So each voter remembers how far the others have come, and tells them with each message:
 //! an older copy of a disk learns that it is one before it gives a vote, or counts one.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 use super::active::Active;
 use super::founding::Founding;
 use super::raft_log::{Note, RaftLog, quorum_id};
-use crate::io::{Instant, Io};
+use crate::io::{Class, Instant, Io};
 use crate::link::field::{Encoder, Field};
 use crate::metadata::MetadataImage;
 use crate::protocol::Uuid;
@@ -89,10 +91,37 @@ pub(super) struct Voter {
     /// The image that Raft takes for a snapshot.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
+    wakefulness: Rc<Wakefulness>,
     /// Drawn from the `Io`: the crate's own chance would make no seed the same twice.
     election_ticks: usize,
     /// When it campaigns without waiting for that, the first one last.
     campaigns: Vec<Instant>,
+}
+
+/// Whether the core has stood still for longer than any election waits. A round that waits for its disk is no such thing: sockets are
+/// read meanwhile, and the others' disks may be as slow.
+struct Wakefulness {
+    last: Cell<Instant>,
+    has_overslept: Cell<bool>,
+}
+
+impl Wakefulness {
+    fn watch(io: &Io) -> Rc<Wakefulness> {
+        let wakefulness = Rc::new(Wakefulness { last: Cell::new(io.now()), has_overslept: Cell::new(false) });
+        let (of_task, watched) = (io.clone(), Rc::downgrade(&wakefulness));
+        io.spawn(Class::Foreground, async move {
+            while watched.upgrade().inspect(|it| it.look(of_task.now())).is_some() {
+                of_task.sleep(TICK * HEARTBEAT_TICKS as u32).await;
+            }
+        });
+        wakefulness
+    }
+
+    fn look(&self, now: Instant) {
+        if now.since(self.last.replace(now)) > TICK * 2 * ELECTION_TICKS as u32 {
+            self.has_overslept.set(true);
+        }
+    }
 }
 
 impl Voter {
@@ -125,6 +154,7 @@ impl Voter {
             others_due: io.now(),
             restoring: None,
             next_tick: io.now() + TICK,
+            wakefulness: Wakefulness::watch(io),
             election_ticks: ELECTION_TICKS,
             campaigns: Vec::new(),
         }
@@ -200,8 +230,8 @@ impl Voter {
             self.node.campaign().expect("a voter may campaign");
         }
         // The others have all campaigned meanwhile. Their answers that have waited in sockets would pass for a majority's of now.
-        let is_overslept = now.since(self.next_tick) > TICK * 2 * ELECTION_TICKS as u32;
-        if is_overslept && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
+        self.wakefulness.look(now);
+        if self.wakefulness.has_overslept.take() && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
         if now >= self.next_tick {

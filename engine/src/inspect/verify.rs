@@ -43,17 +43,21 @@ pub async fn verify(
     for path in harmed {
         tell(of_file(&path, "it is damaged; the next start writes it anew from its mirror"));
     }
-    if !is_in_use {
+    // A broker without a vote keeps no metadata: its partitions are those whose directories say so, and no start can be foreseen.
+    let has_metadata = !image.cluster_id.is_empty();
+    let labelled = if has_metadata { Vec::new() } else { labelled_directories(io, data_dirs).await? };
+    if !is_in_use && has_metadata {
         verify_start(io, data_dirs, &image, &mut tell).await?;
     }
     let records = records(io, data_dirs).await?;
     let all = records.values().flat_map(|record| &record.segments).map(|segment| segment.size).sum();
     let mut read = 0;
     for (id, record) in &records {
-        if !image.has_partition(id.topic_id, id.partition) {
-            continue;
-        }
-        let name = name_of(&image, *id);
+        let name = match labelled.iter().find(|(_, label)| label.is_of(*id)) {
+            Some((name, _)) => name.clone(),
+            None if image.has_partition(id.topic_id, id.partition) => name_of(&image, *id),
+            None => continue,
+        };
         let dir = directory_of(io, data_dirs, *id, &name).await;
         let label = Label::of(io, &dir).await.unwrap_or_default();
         if !record.segments.is_empty() && label.is_of_another(*id) {
@@ -81,6 +85,18 @@ pub async fn verify(
         }
     }
     Ok(found)
+}
+
+/// The directories in the data directories, each by its name and with what it says of itself.
+async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(String, Label)>> {
+    let mut all = Vec::new();
+    for data_dir in data_dirs {
+        for entry in io.read_dir(data_dir).await?.into_iter().filter(|entry| entry.is_dir) {
+            let label = Label::of(io, &data_dir.join(&entry.name)).await.unwrap_or_default();
+            all.push((entry.name, label));
+        }
+    }
+    Ok(all)
 }
 
 /// Reads what a start reads, and tells what that would meet.

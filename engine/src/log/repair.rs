@@ -172,15 +172,16 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
     }
     file.sync().await?;
     log.borrow_mut().repairs += 1;
+    // Readers may have indexes that were made again without these batches.
+    opened.forget(log.borrow().id);
     if extent.crc.is_none() {
-        forget_hole(io, opened, log, &segment).await?;
+        forget_hole(io, log, &segment).await?;
     }
     Ok(true)
 }
 
-/// Whoever has the segment's runs in memory finds them anew.
-async fn forget_hole(io: &Io, opened: &OpenSegments, log: &SharedLog, segment: &Segment) -> io::Result<()> {
-    opened.forget(log.borrow().id);
+/// An active segment finds its runs anew.
+async fn forget_hole(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
     let known = with_active(log, segment, |active| active.runs.iter().copied().map(Some).collect::<Vec<_>>());
     let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };
     let runs = segment::rebuild_index(io, &dir, segment, &known).await?;

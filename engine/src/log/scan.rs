@@ -36,7 +36,7 @@ impl Scan {
         Ok(Scan { file, runs: Rc::new(runs), next: 0, position: 0, size: segment.size, opened: opened.clone() })
     }
 
-    /// The next batches, whole; `None` at the end.
+    /// The next batches, whole, up to where there is damage; `None` at the end.
     ///
     /// # Errors
     /// `InvalidData` where they are not what was written.
@@ -60,19 +60,20 @@ impl Scan {
         let (bytes, _) = self.file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
         drop(permit);
         let bytes = bytes.freeze();
-        for run in runs {
+        let is_whole = |run: &&Run| {
             let from = (run.position - start) as usize;
-            let is_whole =
-                bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc);
-            if !is_whole && planted!(CleanOverDamage) {
-                return Ok(None);
-            }
-            if !is_whole {
-                return Err(damaged(format!("offset {}", run.base_offset)));
-            }
-        }
-        (self.next, self.position) = (self.next + count, end);
-        Ok(Some(bytes.slice((first.position - start) as usize..(end - start) as usize)))
+            bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc)
+        };
+        let whole = runs.iter().take_while(is_whole).count();
+        let Some(last) = runs[..whole].last() else {
+            return if planted!(CleanOverDamage) {
+                Ok(None)
+            } else {
+                Err(damaged(format!("offset {}", first.base_offset)))
+            };
+        };
+        (self.next, self.position) = (self.next + whole, last.end_position());
+        Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
     }
 
     /// Goes on after what [`Scan::next`] could not read, a run or the lack of one; false if that was the end.
@@ -127,12 +128,14 @@ mod tests {
     }
 
     /// The offsets that a scan gives when a block in that batch, if one is named, and the index are lost.
-    fn scanned(lost: Option<u64>) -> (Vec<i64>, bool) {
+    fn scanned(lost: Option<u64>, has_index: bool) -> (Vec<i64>, bool) {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let found = world.block_on(node, move |io| async move {
             let segment = write(&io).await?;
-            io.remove_file(&segment.index_path(Path::new(DIR))).await?;
+            if !has_index {
+                io.remove_file(&segment.index_path(Path::new(DIR))).await?;
+            }
             if let Some(batch) = lost {
                 let file = io.open(&segment.log_path(Path::new(DIR)), OpenMode::ReadWrite).await?;
                 let position = (batch * 40_070 + 8_000).next_multiple_of(BLOCK as u64);
@@ -159,10 +162,16 @@ mod tests {
     }
 
     #[test]
+    fn damage_costs_its_run_and_not_those_that_are_read_with_it() {
+        let (offsets, is_whole) = scanned(Some(7), true);
+        assert!(!is_whole && !offsets.contains(&7) && offsets.len() as i64 >= BATCHES - 2, "{offsets:?}");
+    }
+
+    #[test]
     fn what_no_index_and_no_batch_tells_of_is_damaged_and_not_left_out() {
-        assert_eq!(scanned(None), ((0..BATCHES).collect(), true));
+        assert_eq!(scanned(None, false), ((0..BATCHES).collect(), true));
         for lost in [1, 7, 30, BATCHES as u64 - 1] {
-            let (offsets, is_whole) = scanned(Some(lost));
+            let (offsets, is_whole) = scanned(Some(lost), false);
             assert!(!is_whole, "whoever compacts must not take batch {lost} for one that never was");
             assert_eq!(offsets, (0..lost as i64).collect::<Vec<_>>());
         }

@@ -44,6 +44,20 @@ pub(crate) struct Means<'a> {
     pub places: &'a Places,
     /// Segments that are open for reading.
     pub opened: &'a OpenSegments,
+    /// Whether other replicas could make up for damage. Then none is passed over: what it hides of producers and their transactions
+    /// would stay unknown after its repair.
+    pub has_others: bool,
+}
+
+/// In an error of `InvalidData`: the log is not cut for damage at this offset.
+#[derive(Debug, thiserror::Error)]
+#[error("what is to stay at {0} is damaged")]
+pub(crate) struct DamagedAt(pub i64);
+
+impl From<DamagedAt> for io::Error {
+    fn from(damage: DamagedAt) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, damage)
+    }
 }
 
 /// What a log has in segments below an offset.
@@ -158,7 +172,10 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
             let from = run_start(means, log, at).await?;
             let rest = rest_of_run(means, log, from..at).await?;
             log.borrow().check_cut(rest.as_ref().map_or(from, |rest| rest.end_offset))?;
-            Some((below(means.io, means.opened, log, from).await?, rest))
+            match below(means.io, means.opened, log, from).await? {
+                (_, Some(damage)) if means.has_others => return Err(damage.into()),
+                (below, _) => Some((below, rest)),
+            }
         }
         false => None,
     };
@@ -218,10 +235,7 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
     let (mut bytes, mut end_offset) = (BytesMut::new(), offsets.start);
     while end_offset < offsets.end {
         let found = reader::read(means.io, log, means.opened, end_offset, offsets.end, RUN_BYTES, true).await?;
-        let Found::Batches(chunks) = found else {
-            let why = format!("what is to stay at {end_offset} is damaged");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
-        };
+        let Found::Batches(chunks) = found else { return Err(DamagedAt(end_offset).into()) };
         let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last()) else { break };
         end_offset = last.last_offset() + 1;
         chunks.iter().for_each(|chunk| bytes.extend_from_slice(chunk));
@@ -236,21 +250,21 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
 }
 
 /// What the log has in segments below `at`, where a run begins: neither of its own accord nor by a fault does a file that
-/// cannot be read keep it from being cut.
+/// cannot be read keep it from being cut. With it the first damage that may hide something of producers.
 ///
 /// # Errors
 /// If the disk fails.
-async fn below(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<Below> {
+async fn below(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<(Below, Option<DamagedAt>)> {
     let (dir, segments) = {
         let log = log.borrow();
         let count = log.segments.partition_point(|segment| segment.end_offset <= at);
         (log.dir().to_owned(), log.segments[..log.segments.len().min(count + 1)].to_vec())
     };
     let segment = *segments.last().expect("what is drained is in a segment");
-    let producers = producers_at(io, opened, &dir, &segments, at).await?;
+    let (producers, damage) = producers_at(io, opened, &dir, &segments, at).await?;
     let _permit = opened.permit().await;
     let last = if segment.base_offset < at { Some(shortened(io, &dir, &segments, at).await?) } else { None };
-    Ok(Below { at, first_gone: segment.name(), last, producers })
+    Ok((Below { at, first_gone: segment.name(), last, producers }, damage))
 }
 
 /// The last of `segments` without what it has at and above `at`.
@@ -282,14 +296,14 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
 }
 
 /// The producers that the log knew at `at`, which the last of `segments` holds: as they were noted where a segment begins,
-/// and what the batches say from there on. Damaged ones say nothing.
+/// and what the batches say from there on. Damaged ones say nothing: the first of them is named.
 async fn producers_at(
     io: &Io,
     opened: &OpenSegments,
     dir: &std::path::Path,
     segments: &[Segment],
     at: i64,
-) -> io::Result<ProducerChanges> {
+) -> io::Result<(ProducerChanges, Option<DamagedAt>)> {
     let (mut from, mut known) = (0, ProducerChanges::default());
     for (index, segment) in segments.iter().enumerate().rev() {
         if let Some(noted) = producer_snapshot::load(io, dir, segment).await? {
@@ -297,28 +311,35 @@ async fn producers_at(
             break;
         }
     }
-    let mut producers = ProducerStates::restore(known);
+    let (mut producers, mut damage) = (ProducerStates::restore(known), None);
     for segment in segments[from..].iter().filter(|segment| segment.base_offset < at) {
+        let mut offset = segment.base_offset;
         let mut scan = match Scan::open(io, opened, dir, segment).await {
-            Err(error) if DiskFault::is_of_file(&error) => continue,
+            Err(error) if DiskFault::is_of_file(&error) => {
+                damage.get_or_insert(DamagedAt(offset));
+                continue;
+            }
             scan => scan?,
         };
-        loop {
+        while offset < at {
             let bytes: Bytes = match scan.next(io).await {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => break,
-                Err(error) if DiskFault::is_of_file(&error) && scan.pass_over() => continue,
+                Err(error) if DiskFault::is_of_file(&error) && scan.pass_over() => {
+                    damage.get_or_insert(DamagedAt(offset));
+                    continue;
+                }
                 Err(error) => return Err(error),
             };
-            for batch in batches(&bytes).flatten().filter(|batch| batch.last_offset() < at) {
-                producers.note(&batch, batch.base_offset());
-            }
-            if batches(&bytes).flatten().last().is_some_and(|batch| batch.last_offset() >= at) {
-                break;
+            for batch in batches(&bytes).flatten() {
+                offset = batch.last_offset() + 1;
+                if offset <= at {
+                    producers.note(&batch, batch.base_offset());
+                }
             }
         }
     }
-    Ok(producers.at_log_end())
+    Ok((producers.at_log_end(), damage))
 }
 
 /// A start has found a cut of which the checkpoint did not know: the log's segments end there, as they do after
@@ -328,7 +349,7 @@ async fn producers_at(
 /// If the disk fails.
 pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<()> {
     directory::check(io, log).await?;
-    let below = below(io, opened, log, at).await?;
+    let (below, _) = below(io, opened, log, at).await?;
     log.borrow_mut().end_at(below);
     Ok(())
 }

@@ -7,7 +7,7 @@
 pub(super) mod links;
 mod mending;
 mod questions;
-mod repairs;
+pub(super) mod repairs;
 mod sending;
 mod taking;
 

@@ -45,6 +45,8 @@ struct Entry {
     state: State,
     waiters: Rc<Readers>,
     used: Instant,
+    /// Where it has last met damage, and since when.
+    damage: Option<(i64, Instant)>,
 }
 
 enum State {

@@ -5,7 +5,7 @@ use std::io;
 use super::Shard;
 use crate::io::fault::DiskFault;
 use crate::log::PartitionId;
-use crate::log::truncation::{self, Means};
+use crate::log::truncation::{self, DamagedAt, Means};
 use crate::protocol::ErrorCode;
 
 impl Shard {
@@ -20,7 +20,7 @@ impl Shard {
 
     pub(super) fn means_of_cut(&self) -> Means<'_> {
         let (io, journal, failure) = (&self.io, &self.journal, &self.failure);
-        Means { io, journal, failure, places: &self.places, opened: &self.opened }
+        Means { io, journal, failure, places: &self.places, opened: &self.opened, has_others: self.cluster.is_some() }
     }
 
     pub(super) async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
@@ -29,7 +29,16 @@ impl Shard {
         let means = self.means_of_cut();
         // Meanwhile checkpoints look at it, and wait for its end.
         self.watched.touch(&log, &mut log.borrow_mut());
-        let result = truncation::truncate(&means, &log, at).await;
+        let mut tried = None;
+        let result = loop {
+            let result = truncation::truncate(&means, &log, at).await;
+            match result.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
+                Some(&DamagedAt(offset)) if means.has_others && tried.replace(offset) != Some(offset) => {
+                    self.have_repaired(id, offset).await;
+                }
+                _ => break result,
+            }
+        };
         self.watched.touch(&log, &mut log.borrow_mut());
         match result {
             Ok(end) => {

@@ -3,8 +3,8 @@
 //! A transaction may have begun in an earlier segment than its marker is in, so that the segment alone does not say
 //! all. The log is walked through from ever earlier segments, until what comes out has the checksum that the checkpoint
 //! keeps. If nothing has, because earlier records are deleted or damaged too, the whole log is what there is to know.
-//! Invariant: what then cannot be known is not left out. A transaction that was open where batches are lost stands in
-//! the index as [`AbortedTransaction::UNKNOWN`] up to there, and no reader gets past such an entry.
+//! Invariant: what then cannot be known is not left out. Where batches are lost, and from the first transaction that was open
+//! there, the index has [`AbortedTransaction::UNKNOWN`], and no reader gets past such an entry.
 
 use std::io;
 use std::ops::Range;
@@ -144,7 +144,9 @@ impl Walk {
         if offset <= self.offset || self.gaps == Gaps::Pass {
             return;
         }
-        self.found.extend(self.producers.first_open_offset().map(|first| AbortedTransaction::unknown(first, offset)));
+        // Also if none is open: a repair may fill the gap, with transactions that begin in it.
+        let first = self.producers.first_open_offset().unwrap_or(self.offset);
+        self.found.push(AbortedTransaction::unknown(first, offset));
         // What they write after the gap counts as a transaction's beginning, and so it is for who reads there.
         self.producers = ProducerStates::default();
         self.offset = offset;

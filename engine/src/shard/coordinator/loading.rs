@@ -18,13 +18,12 @@ use crate::record::{BatchView, Scratch, batches, control};
 use crate::shard::Shard;
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
+use crate::shard::replicas::repairs::REPAIR_PATIENCE;
 
 /// How long a load pauses that waits for the log to become durable.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
 /// How long a load pauses that cannot read the log.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
-/// For so long damage waits for another replica to repair it.
-const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
 /// After so many tries it goes on without a segment whose file is gone: the rest of its groups or transactions is worth more.
 const LOAD_TRIES: usize = 3;
 
@@ -95,6 +94,7 @@ impl Shard {
                 continue;
             }
             let read = self.read_log(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
+            let may_be_repaired = || self.io.now().since(began) < REPAIR_PATIENCE && self.has_other_replicas(id);
             match read.await {
                 // What was given up meanwhile may have lain before what it found.
                 _ if log.borrow().log_start_offset() > replay.offset => {}
@@ -104,7 +104,7 @@ impl Shard {
                 }
                 Ok(Found::Batches(_) | Found::TooLarge) => self.io.sleep(LOAD_PAUSE).await,
                 // After a start of all, those that could repair it may not be up yet. What is forgotten now is given up on them too.
-                Ok(Found::Damaged) if self.io.now().since(began) < REPAIR_PATIENCE && self.has_other_replicas(id) => {
+                Ok(Found::Damaged) if may_be_repaired() => {
                     self.io.sleep(LOAD_RETRY).await;
                 }
                 Ok(Found::Damaged) => {
@@ -119,7 +119,7 @@ impl Shard {
                     );
                     replay.pass_loss(end);
                 }
-                Err(error) if error.kind() == io::ErrorKind::NotFound && tries >= LOAD_TRIES => {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && tries >= LOAD_TRIES && !may_be_repaired() => {
                     let segments = log.borrow().segments().to_vec();
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);

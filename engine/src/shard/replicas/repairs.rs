@@ -26,6 +26,8 @@ use crate::shard::message::{Reply, Request, RunOf};
 const COPY_PATIENCE: Duration = Duration::from_secs(1);
 /// And how long a reader waits for a repair.
 const READER_PATIENCE: Duration = Duration::from_secs(10);
+/// Who cannot pass over damage by itself waits so long for others to come back: what it gives up then is given up for good.
+pub(in crate::shard) const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
 /// More places than these do not wait: a disk that has so many is to be replaced.
 const MOST_WAITING: usize = 1_000;
 
@@ -93,7 +95,9 @@ impl Shard {
     }
 
     async fn repair(self: &Rc<Shard>, id: PartitionId, offset: i64) -> io::Result<()> {
-        let Some(log) = self.log_to_copy(id).filter(|_| !self.is_over()) else { return Ok(()) };
+        // Also one that is being mended: its cut may wait for this.
+        let log = self.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+        let Some(log) = log.filter(|_| !self.is_over()) else { return Ok(()) };
         let mut last = None;
         // A hole is filled from its beginning, a part at a time.
         loop {

@@ -13,6 +13,7 @@ use crate::record::{BatchView, batches, control};
 use crate::shard::Shard;
 use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareAwait};
 use crate::shard::purgatory::PendingAwait;
+use crate::shard::replicas::repairs::REPAIR_PATIENCE;
 use crate::sharing::partition::{Fetched, Rules, Span};
 
 /// So often a share partition is read for one request, where what is next cannot be.
@@ -87,6 +88,7 @@ impl Shard {
                     };
                     self.shares.with_active(id, group, |machine| machine.log_start_moved(start));
                 }
+                ErrorCode::CorruptMessage if self.may_be_repaired(id, group, offset) => return Ok(None),
                 // Its members cannot pass over it by themselves, as other consumers can.
                 ErrorCode::CorruptMessage => {
                     let log = self.partitions.borrow().get(&id).map(|partition| partition.log.clone());
@@ -100,6 +102,16 @@ impl Shard {
             }
         }
         Ok(None)
+    }
+
+    /// Whether the damage that the group meets there is still worth waiting for another replica.
+    fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
+        let now = self.io.now();
+        let since = self.shares.with(id, group, |entry| {
+            entry.damage.take_if(|(at, _)| *at != offset);
+            entry.damage.get_or_insert((offset, now)).1
+        });
+        self.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_PATIENCE)
     }
 
     /// Which load has the share partition, and where to read; loads the share partition if nobody has asked for it yet.

@@ -18,7 +18,7 @@ impl Shard {
     pub(super) fn load_share(self: &Rc<Shard>, id: PartitionId, group: &str) {
         let load = self.shares.last_load.get() + 1;
         self.shares.last_load.set(load);
-        let entry = Entry { load, state: State::Loading, waiters: Rc::default(), used: self.io.now() };
+        let entry = Entry { load, state: State::Loading, waiters: Rc::default(), used: self.io.now(), damage: None };
         self.shares.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
         let (shard, group) = (self.clone(), group.to_owned());
         self.io.spawn(Class::Foreground, async move {

@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use engine::io::sim::{CrashKind, Faults, World};
+use engine::protocol::messages::ProduceRequest;
 
 use super::known::Topic;
-use super::load::Clients;
+use super::load::{self, Clients};
 use super::nemesis::Nemesis;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, Client, TOPIC_RESOURCE};
@@ -79,7 +80,7 @@ fn is_segment(path: &Path) -> bool {
 
 fn read_all_of(cluster: &Cluster, clients: &std::rc::Rc<Clients>, broker: &Broker) {
     let (clients, replica) = (clients.clone(), broker.node_id);
-    cluster.world.block_on(cluster.clients, move |io| super::load::read_replica(clients, io, replica));
+    cluster.world.block_on(cluster.clients, move |io| load::read_replica(clients, io, replica));
 }
 
 /// Whether no batch differs by one bit from what it was. One that was not committed may have been cut, and another written there.
@@ -96,6 +97,50 @@ fn has_same_batches(before: &[u8], now: &[u8]) -> bool {
 #[test]
 fn damage_is_repaired_where_the_index_is_lost_too() {
     [Finder::Scrub, Finder::Reader, Finder::ReaderOfOpenSegment].into_iter().for_each(repair_holes);
+}
+
+/// A cut learns the producers from the batches before it. One that passed over damage forgot their transactions' ends for good.
+#[test]
+fn a_cut_has_damage_before_it_repaired_first() {
+    with_three_idle(1, Topic::Kept, |cluster, clients, nemesis| {
+        let (client, brokers) = (Client { cluster, clients, place: (Topic::Kept, 0) }, cluster.brokers());
+        let (old, new) = (&brokers[1], &brokers[2]);
+        let mut values = 0..;
+        let mut write = |batches| {
+            (0..batches).for_each(|_| client.put(values.by_ref().take(300).map(|value| (0, Some(value))).collect()));
+        };
+        client.set(BROKER_RESOURCE, "", "log.scrub.interval.ms", "-1");
+        client.set(TOPIC_RESOURCE, "kept", "segment.ms", "1000000");
+        client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");
+        client.set(TOPIC_RESOURCE, "kept", "min.insync.replicas", "2");
+        client.move_to(&[2, 3], 2);
+        write(10);
+        client.kill(new);
+        cluster.world.run_for(ms(5_000));
+        client.insist(async |_, router, place| {
+            let request = load::produce_request(place, load::batch_of(&router.io, &[(0, None)], (-1, -1, -1), false));
+            router.ask(2, ProduceRequest { acks: 1, ..request }, 11).await.map(drop)
+        });
+        cluster.world.stop(old.broker);
+        assert!(cluster.world.run_until(ms(30_000), || !old.is_running()), "it does not stop");
+        let (path, _) = cluster
+            .world
+            .files(old.broker)
+            .into_iter()
+            .find(|(path, bytes)| is_segment(path) && *bytes > 0)
+            .expect("it has one");
+        let content = || cluster.world.file_content(old.broker, &path).expect("it is there");
+        let (before, mut flipped) = (content(), content());
+        flipped[1_000] ^= 1;
+        cluster.world.put_file(old.broker, &path, &flipped);
+        new.start(2, false);
+        cluster.world.run_for(ms(10_000));
+        nemesis.start_all();
+        client.move_to(&[3, 2], 2);
+        assert_eq!(content()[..2_000], before[..2_000], "nobody but the cut has read there");
+        client.set(TOPIC_RESOURCE, "kept", "min.insync.replicas", "1");
+        client.move_to(&[1, 2, 3], 3);
+    });
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -13,7 +13,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use crate::limits::{CONNECTION_BYTES, LEAST_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_PART};
+use crate::limits::{LEAST_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_PART};
 use queue::{Need, Place, Queue, Room};
 
 /// What memory is used for. Each class has a bound of its own, so that none starves another.
@@ -149,8 +149,8 @@ pub(crate) fn most_partitions(memory_bytes: u64, cores: usize) -> usize {
 
 /// How many connections a core has memory for that may use `memory_bytes`: with half of it, for most of what other classes may take
 /// is idle while so many are open.
-pub fn most_connections(memory_bytes: u64) -> usize {
-    memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize / 2 / CONNECTION_BYTES
+pub fn most_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
+    memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize / 2 / connection_bytes
 }
 
 /// What configs, ACLs, quotas and credentials may take of a broker whose cores have `memory_bytes` each.

@@ -72,6 +72,9 @@ pub const CONNECTIONS_PER_CORE: usize = 20_000;
 /// What an idle connection takes, in bytes: measured, with the read that waits for its next request.
 pub const CONNECTION_BYTES: usize = 11 << 10;
 
+/// The same under TLS: keys, the peer's certificates, and a read's ciphertext besides.
+pub const TLS_CONNECTION_BYTES: usize = 32 << 10;
+
 /// Buffers of the tail cache that are looked at after each durable group: enough to keep up with what comes in, few
 /// enough not to be felt when most are pinned.
 pub(crate) const TAIL_BUFFERS_AT_ONCE: usize = 64;

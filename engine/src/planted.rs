@@ -10,6 +10,14 @@ use std::cell::Cell;
 pub enum Bug {
     /// A group counts as durable when its write was submitted.
     AcknowledgeBeforeFlush,
+    /// The first pattern that allows something settles it, before others are asked whether they deny it.
+    DenyAfterAllow,
+    /// What a client was once allowed it stays allowed, whatever becomes of the ACLs.
+    DecisionOutlivesChange,
+    /// A delegation token that has expired is taken.
+    TokenAfterExpiry,
+    /// A client whose re-authentication has failed goes on as who it was.
+    IdentityOutlivesFailure,
     /// A follower goes on over a range from which the leader has removed tombstones (`catch-up-across` of the model `compaction`).
     CatchUpPastTombstones,
     /// An append begins with its first batch, and not where the last one has ended (`frame-by-base`).
@@ -408,6 +416,10 @@ impl Bug {
         Bug::AcceptByNode,
         Bug::ListsNotCompared,
     ];
+
+    /// Those of who may do what: `server/tests/simulation/secured.rs` plants them.
+    pub const OF_SECURITY: [Bug; 4] =
+        [Bug::DenyAfterAllow, Bug::DecisionOutlivesChange, Bug::TokenAfterExpiry, Bug::IdentityOutlivesFailure];
 
     /// Those that only logs which grow old, are cut or move show: `engine/tests/node` plants them.
     pub const OF_LOGS: [Bug; 41] = [

@@ -148,6 +148,12 @@ pub struct ConnectionRefusals {
     pub rate: Counter,
     /// It could not be accepted, mostly for want of file descriptors.
     pub resources: Counter,
+    /// Its address has all that it may (`max.connections.per.ip`).
+    pub address: Counter,
+    /// TLS or SASL has failed.
+    pub authentication: Counter,
+    /// They took too long, or others waited for their turn.
+    pub slow: Counter,
 }
 
 /// Why a request closed its connection instead of being answered.

@@ -3,11 +3,14 @@
 
 use engine::coordinator::group::Visible;
 use engine::metadata::acls::{ResourceType, Subject};
+use engine::metadata::image::MetadataImage;
 use engine::protocol::ErrorCode;
+use serde_json::json;
 
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::Call;
+use crate::security::audit::{Event, short};
 
 /// The operations were not asked for.
 pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
@@ -17,21 +20,51 @@ pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
 /// # Errors
 /// The error that the client is turned away with.
 pub fn authorize(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
-    match allows(broker, call, operation, resource) {
-        true => Ok(()),
-        false => Err(resource.error()),
+    if allows(broker, call, operation, resource) {
+        return Ok(());
+    }
+    Err(deny(broker, call, operation, resource))
+}
+
+/// Whether what the image `before` has allowed is still allowed, for a request that has waited since.
+///
+/// # Errors
+/// The error that the client is turned away with now.
+pub fn authorize_again(
+    broker: &Broker,
+    call: &Call,
+    before: &MetadataImage,
+    operation: Operation,
+    resource: Resource<'_>,
+) -> Result<(), ErrorCode> {
+    let authorizer = broker.authorizer.as_ref().filter(|_| broker.image().offset != before.offset);
+    match authorizer.is_some_and(|it| it.allows(&before.acls, call.client.subject(), operation, resource)) {
+        true => authorize(broker, call, operation, resource),
+        false => Ok(()),
     }
 }
 
-/// Whether the client of a call may do `operation` to `resource`.
+/// Notes that the client of a call is turned away; gives the error.
+fn deny(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> ErrorCode {
+    broker.audit.note(Event::Denied, &call.client.who(), || {
+        let (operation, kind) = (format!("{operation:?}"), format!("{:?}", resource.kind()));
+        json!({ "api": call.api_key.name(), "operation": operation, "resource_type": kind, "resource": short(resource.name()) })
+    });
+    resource.error()
+}
+
+/// The same where a no only leaves something out, or is not the last word: the audit is not told.
 pub fn allows(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> bool {
+    let subject = call.client.subject();
     let Some(authorizer) = &broker.authorizer else { return true };
-    let allowed = authorizer.allows(&broker.image().acls, call.client.subject(), operation, resource);
-    if !allowed {
-        let client = &call.client;
-        tracing::debug!(principal = client.principal, host = client.host, ?operation, ?resource, "denied");
+    let image = broker.image();
+    let decide = || authorizer.allows(&image.acls, subject, operation, resource);
+    match (resource, operation) {
+        (Resource::Topic(topic), Operation::Read | Operation::Write) => {
+            broker.decisions.borrow_mut().allows(image.offset, call.client.number, operation, topic, decide)
+        }
+        _ => decide(),
     }
-    allowed
 }
 
 /// Whether the client of a call may do `operation` to some topic: one that an ACL names, or any that none does. (Kafka asks
@@ -47,7 +80,7 @@ pub fn allows_on_any_topic(broker: &Broker, call: &Call, operation: Operation) -
 pub fn visible_topics(broker: &Broker, call: &Call) -> Visible {
     let Some(authorizer) = broker.authorizer.clone() else { return Visible::default() };
     let acls = broker.image().acls.clone();
-    let (principal, host) = (call.client.principal.clone(), call.client.host.clone());
+    let (principal, host) = (call.client.subject().principal.to_owned(), call.client.host.clone());
     Visible::only(move |topic| {
         let subject = Subject { principal: &principal, host: &host };
         authorizer.allows(&acls, subject, Operation::Describe, Resource::Topic(topic))

@@ -5,9 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use engine::controller::topics::MAX_NAME_BYTES;
 use engine::metadata::acls::{self, Decision, ResourceType, Subject};
 use engine::metadata::configs::broker_configs::BrokerValues;
 use engine::protocol::ErrorCode;
+
+use crate::limits;
 
 pub use engine::metadata::acls::Operation;
 
@@ -22,6 +25,10 @@ pub enum Resource<'a> {
     Cluster,
     /// A transactional id.
     TransactionalId(&'a str),
+    /// A delegation token, by id.
+    DelegationToken(&'a str),
+    /// A principal, as the owner of delegation tokens.
+    User(&'a str),
 }
 
 impl<'a> Resource<'a> {
@@ -31,12 +38,18 @@ impl<'a> Resource<'a> {
             Resource::Group(_) => ResourceType::Group,
             Resource::Cluster => ResourceType::Cluster,
             Resource::TransactionalId(_) => ResourceType::TransactionalId,
+            Resource::DelegationToken(_) => ResourceType::DelegationToken,
+            Resource::User(_) => ResourceType::User,
         }
     }
 
     pub(crate) fn name(self) -> &'a str {
         match self {
-            Resource::Topic(name) | Resource::Group(name) | Resource::TransactionalId(name) => name,
+            Resource::Topic(name)
+            | Resource::Group(name)
+            | Resource::TransactionalId(name)
+            | Resource::DelegationToken(name)
+            | Resource::User(name) => name,
             Resource::Cluster => acls::CLUSTER_NAME,
         }
     }
@@ -48,6 +61,7 @@ impl<'a> Resource<'a> {
             Resource::Group(_) => ErrorCode::GroupAuthorizationFailed,
             Resource::Cluster => ErrorCode::ClusterAuthorizationFailed,
             Resource::TransactionalId(_) => ErrorCode::TransactionalIdAuthorizationFailed,
+            Resource::DelegationToken(_) | Resource::User(_) => ErrorCode::DelegationTokenAuthorizationFailed,
         }
     }
 
@@ -69,6 +83,8 @@ impl<'a> Resource<'a> {
                 O::IdempotentWrite,
             ],
             Resource::TransactionalId(_) => &[O::Write, O::Describe, O::TwoPhaseCommit],
+            Resource::DelegationToken(_) => &[O::Describe],
+            Resource::User(_) => &[O::CreateTokens, O::DescribeTokens],
         }
     }
 }
@@ -116,8 +132,54 @@ impl Authorizer {
             || match acls.decide(subject, resource.kind(), resource.name(), operation) {
                 Decision::Allowed => true,
                 Decision::Denied | Decision::NoRule => false,
-                Decision::NoAcl => self.allows_without_acl,
+                // Another user's token makes one that user, and so needs an ACL of its own.
+                Decision::NoAcl => {
+                    self.allows_without_acl && !matches!(resource, Resource::User(_) | Resource::DelegationToken(_))
+                }
             }
+    }
+}
+
+/// What was allowed of late on one core: producers and consumers ask for the same again and again.
+///
+/// Each decision has one place, where it takes that of another. It holds for the metadata that it was made by, and no other.
+pub struct Decisions(Vec<Allowed>);
+
+#[derive(Clone, Default)]
+struct Allowed {
+    /// The offset of the image, the number of the client, and the operation.
+    key: Option<(i64, u64, Operation)>,
+    topic: String,
+}
+
+impl Default for Decisions {
+    fn default() -> Decisions {
+        Decisions(vec![Allowed::default(); limits::DECISIONS])
+    }
+}
+
+impl Decisions {
+    /// What `decide` says of a client and a topic by the image of that offset.
+    pub fn allows(
+        &mut self,
+        offset: i64,
+        client: u64,
+        operation: Operation,
+        topic: &str,
+        decide: impl FnOnce() -> bool,
+    ) -> bool {
+        let key = Some((if planted!(DecisionOutlivesChange) { 0 } else { offset }, client, operation));
+        let seed = (client as u32) << 4 | operation.code() as u32;
+        let place = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % limits::DECISIONS];
+        if place.key == key && place.topic == topic {
+            return true;
+        }
+        let is_allowed = decide();
+        if is_allowed && topic.len() <= MAX_NAME_BYTES {
+            place.key = key;
+            topic.clone_into(&mut place.topic);
+        }
+        is_allowed
     }
 }
 

@@ -4,7 +4,8 @@
 //! bytes or files.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +16,9 @@ use engine::accounts::most_connections;
 use engine::fetching::FetchSessions;
 use engine::io::Io;
 use engine::io::local::Bell;
-use engine::limits::{CONNECTIONS_PER_CORE, OWN_DESCRIPTORS, log_descriptors, most_strangers};
+use engine::limits::{
+    CONNECTION_BYTES, CONNECTIONS_PER_CORE, OWN_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors, most_strangers,
+};
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
@@ -24,26 +27,19 @@ use engine::node::{Core, NodeConfig};
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
-use crate::authorizer::Authorizer;
+use crate::authorizer::{Authorizer, Decisions};
 use crate::limits;
 use crate::quota::{Accounts, QuotaManager};
-
-/// The name of the one listener.
-pub const LISTENER: &str = "PLAINTEXT";
+use crate::security::audit::Audit;
+use crate::security::lobby::Lobby;
+use crate::security::node::Security;
 
 /// What the node is told at its start; the cores share it.
-#[derive(Debug)]
 pub struct BrokerConfig {
     /// The engine's part.
     pub node: Arc<NodeConfig>,
-    /// Where to listen; port 0 takes a free one.
-    pub listen: SocketAddr,
-    /// Where to listen as a controller, if anywhere.
-    pub controller_listen: Option<SocketAddr>,
-    /// The host that clients are told to connect to.
-    pub advertised_host: String,
-    /// The port that clients are told; 0 for the one that is listened on.
-    pub advertised_port: u16,
+    /// Its listeners, and whom they believe.
+    pub security: Security,
     /// What the cores tell each other without messages.
     pub shared: Shared,
 }
@@ -53,6 +49,8 @@ pub struct BrokerConfig {
 pub struct Shared {
     /// Connections open on all cores.
     pub connections: AtomicUsize,
+    /// The same by the addresses that they are from.
+    pub addresses: Mutex<BTreeMap<IpAddr, i64>>,
     /// Whether clients can connect.
     pub listening: AtomicBool,
     /// Whether the node has been asked to stop.
@@ -81,6 +79,12 @@ pub struct Broker {
     pub limits: FixedLimits,
     /// Who may do what; `None` if everyone may do everything.
     pub authorizer: Option<Arc<Authorizer>>,
+    /// What it has allowed of late.
+    pub decisions: RefCell<Decisions>,
+    /// Where it is written down what was refused and changed.
+    pub audit: Audit,
+    /// The connections whose clients are not known yet.
+    pub lobby: Rc<Lobby>,
     /// How much clients use.
     pub quotas: Rc<QuotaManager>,
     /// Rings when the node stops.
@@ -145,6 +149,9 @@ impl Broker {
         let accounts = core.accounts().clone();
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         Rc::new(Broker {
+            decisions: RefCell::default(),
+            audit: Audit::new(core.io(), config.security.audit.clone()),
+            lobby: Lobby::new(core.io(), config.node.core_memory_bytes()),
             core,
             config,
             fetch_sessions: RefCell::new(FetchSessions::new(slots, limits::FETCH_SESSION_EVICTION, accounts.clone())),
@@ -177,10 +184,11 @@ impl Broker {
     /// descriptors, memory or cores for so many.
     pub fn max_connections(&self) -> usize {
         let image = self.image();
-        let most = image.broker_values(self.settings()).listener_bound("max.connections");
+        let most = image.broker_values(self.settings()).number("max.connections");
         let most = usize::try_from(most).unwrap_or(0);
         let cores = self.core.shards() + 1;
-        let of_core = most_connections(self.config.node.core_memory_bytes());
+        let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
+        let of_core = most_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
         let most = most.min(self.config.node.serving_cores() * of_core.min(CONNECTIONS_PER_CORE));
         // Each shard has two connections to each broker, and so has the metadata core.
         let of_nodes = |all| {
@@ -191,19 +199,25 @@ impl Broker {
         )
     }
 
-    /// Where clients reach the broker of that id, if it counts as alive.
-    pub fn endpoint(image: &MetadataImage, id: i32) -> Option<&Endpoint> {
-        Broker::last_endpoint(image, id).filter(|_| !image.is_fenced(id))
+    /// Where the clients of that listener reach the broker of that id, if it counts as alive.
+    pub fn endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
+        Broker::last_endpoint(image, id, listener).filter(|_| !image.is_fenced(id))
     }
 
     /// Where they did when it last registered.
-    pub fn last_endpoint(image: &MetadataImage, id: i32) -> Option<&Endpoint> {
-        image.brokers.get(&id)?.endpoints.iter().find(|endpoint| endpoint.listener == LISTENER)
+    pub fn last_endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
+        image.brokers.get(&id)?.endpoints.iter().find(|endpoint| endpoint.listener == listener)
     }
 
-    /// All brokers that clients can reach.
-    pub fn reachable(image: &MetadataImage) -> impl Iterator<Item = (&metadata::brokers::Broker, &Endpoint)> {
-        image.brokers.values().filter_map(|broker| Some((&**broker, Broker::endpoint(image, broker.id)?)))
+    /// All brokers that they can reach.
+    pub fn reachable<'i>(
+        image: &'i MetadataImage,
+        listener: &str,
+    ) -> impl Iterator<Item = (&'i metadata::brokers::Broker, &'i Endpoint)> {
+        image
+            .brokers
+            .values()
+            .filter_map(move |broker| Some((&**broker, Broker::endpoint(image, broker.id, listener)?)))
     }
 
     /// This broker's id.
@@ -215,6 +229,11 @@ impl Broker {
     pub fn is_stopping(&self) -> bool {
         self.config.shared.stopping.load(Ordering::Relaxed)
     }
+}
+
+/// What an idle connection takes, in bytes.
+pub fn connection_bytes(has_tls: bool) -> usize {
+    if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES }
 }
 
 /// Descriptors for connections, of all that the process has: what its cores, the log and other nodes leave. A broker with too few for

@@ -51,6 +51,9 @@ pub enum HangUp {
     /// Its answer cannot be said in its version.
     #[error("the answer cannot be written: {0}")]
     Answer(#[from] EncodeError),
+    /// Its client is not known, or not any more.
+    #[error("{0}")]
+    Unauthenticated(&'static str),
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
@@ -102,7 +105,7 @@ impl Call {
         let header = RequestHeader::decode(&mut decoder)?;
         let (api_key, version) = (header.api_key, header.api_version);
         let is_known = header.is_known() || api_key == ApiKey::ApiVersions;
-        let is_served = |api: &Api| is_known && api.is_served_at(client.endpoint_type);
+        let is_served = |api: &Api| is_known && api.is_served_at(client.endpoint_type());
         let api = Api::of(api_key).filter(is_served).ok_or(HangUp::NotServed { api_key, version })?;
         let client_id = header.client_id.as_deref().map_or(Bytes::new(), |id| frame.slice_ref(id.as_bytes()));
         let body = frame.len() - decoder.remaining().len();
@@ -126,6 +129,11 @@ impl Call {
             held: RefCell::new(held),
             unpacked: RefCell::default(),
         })
+    }
+
+    /// The name of the listener that it has come by: its client is told where other brokers have that one.
+    pub fn listener(&self) -> &str {
+        self.client.listener.config.name()
     }
 
     /// What may run beside it.

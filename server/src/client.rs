@@ -1,13 +1,20 @@
 //! The client at the other end of a connection, and whether it still listens.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use engine::io::local::Bell;
 use engine::metadata::acls::Subject;
 use engine::metadata::brokers::EndpointType;
-use engine::node::Accepted;
 use futures_lite::future;
+
+use crate::security::audit::Who;
+use crate::security::listener::Listener;
+use crate::security::sasl::Identity;
+
+/// What stands before the name in a principal.
+const USER: &str = "User:";
 
 /// The name of a user who has not authenticated.
 pub const ANONYMOUS: &str = "ANONYMOUS";
@@ -25,18 +32,17 @@ pub enum Presence {
 
 /// Who is at the other end of a connection.
 pub struct Client {
-    /// The principal's name.
-    pub user: String,
-    /// `User:name`.
-    pub principal: String,
+    /// Its principal, `User:name`, once it is known.
+    principal: OnceCell<String>,
+    is_by_token: Cell<bool>,
     /// The address that it comes from.
     pub address: IpAddr,
     /// That address as ACLs write it.
     pub host: String,
     /// The other end of its connection.
     pub peer: SocketAddr,
-    /// What it takes this node for.
-    pub endpoint_type: EndpointType,
+    /// That by which it has come.
+    pub listener: Arc<Listener>,
     /// The connection's number among those of the core; no two at any time have the same.
     pub number: u64,
     /// A checksum of the partitions and offsets with which it was last sent to followers.
@@ -46,16 +52,16 @@ pub struct Client {
 }
 
 impl Client {
-    /// Someone unknown, by a connection.
-    pub fn anonymous(Accepted { peer, endpoint_type }: Accepted, number: u64) -> Client {
+    /// Someone who is not known yet, by a connection.
+    pub fn new(peer: SocketAddr, listener: Arc<Listener>, number: u64) -> Client {
         let address = peer.ip().to_canonical();
         Client {
-            user: ANONYMOUS.to_owned(),
-            principal: format!("User:{ANONYMOUS}"),
+            principal: OnceCell::new(),
+            is_by_token: Cell::new(false),
             address,
             host: address.to_string(),
             peer,
-            endpoint_type,
+            listener,
             number,
             sent_away: Cell::new(0),
             presence: Cell::new(Presence::Here),
@@ -63,9 +69,51 @@ impl Client {
         }
     }
 
+    /// It has shown who it is, for the first time or again.
+    pub fn know(&self, identity: Identity) {
+        self.principal.get_or_init(|| format!("{USER}{}", identity.user));
+        assert_eq!(self.user(), identity.user, "a connection has one user");
+        self.is_by_token.set(identity.is_by_token);
+    }
+
+    /// Its name, once it is known.
+    pub fn known_user(&self) -> Option<&str> {
+        self.principal.get().map(|principal| &principal[USER.len()..])
+    }
+
+    /// Its name, or until it is known that of nobody.
+    pub fn user(&self) -> &str {
+        self.known_user().unwrap_or(ANONYMOUS)
+    }
+
+    /// Whether it has shown a delegation token.
+    pub fn is_by_token(&self) -> bool {
+        self.is_by_token.get()
+    }
+
     /// The client as ACLs know it.
+    ///
+    /// # Panics
+    /// If it is not known: then nobody may ask what it may do.
     pub fn subject(&self) -> Subject<'_> {
-        Subject { principal: &self.principal, host: &self.host }
+        Subject {
+            principal: self.principal.get().expect("no handler has a request of who is not known"),
+            host: &self.host,
+        }
+    }
+
+    /// The client as the audit knows it.
+    pub fn who(&self) -> Who<'_> {
+        Who {
+            principal: self.principal.get().map(String::as_str),
+            peer: self.peer,
+            listener: self.listener.config.name(),
+        }
+    }
+
+    /// What it takes this node for.
+    pub fn endpoint_type(&self) -> EndpointType {
+        self.listener.config.endpoint_type
     }
 
     /// Whether it still listens.

@@ -4,30 +4,39 @@
 //! A flag wins over the file, `--set` over the file's settings under Kafka's names. It opens nothing but the
 //! configuration file.
 
+mod listeners;
+pub mod properties;
+
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand};
 
 use engine::limits::{LEAST_MEMORY_PER_CORE, OWN_DESCRIPTORS};
-use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint};
+use engine::metadata::brokers::{CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
+use engine::metadata::configs::broker_configs::is_secret;
 use engine::node::{ClusterConfig, MaxDisk};
 use engine::replication::Patience;
 
-use crate::broker::LISTENER;
 use crate::cores::parse_cores;
 use crate::look::{Look, shown};
 use crate::operate::{OfCluster, OfMetadata};
+use crate::security::certificates::Wanted;
+use crate::security::listener::{ListenerConfig, Protocol};
+use crate::security::node::SecurityConfig;
+use crate::security::stores::read_file;
 
 const EXAMPLES: &str = "\
 Examples:
   corelog                                     a broker on 127.0.0.1:9092, data in ./corelog-data
   corelog --data-dir /var/lib/corelog --cores 0-3 --memory 8GiB
   corelog --data-dir /disk1/corelog --data-dir /disk2/corelog
-  corelog --listen 0.0.0.0:9092 --advertise broker1.example.org:9092 --insecure
+  corelog cert certs --node a.example.org --client admin
+  corelog --listen SSL://a.example.org:9092 --tls-cert certs/node-a.example.org.pem --tls-ca certs/ca.pem
+  corelog --config server.properties          as Kafka is configured
   corelog --set num.partitions=8 --set auto.create.topics.enable=false
-  corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen a:9092 --insecure
+  corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen SSL://a:9092 --tls-cert ... --tls-ca ...
                                               one of three nodes that found a cluster
 
 Any Kafka client finds it at the address of --listen:
@@ -61,6 +70,8 @@ pub enum Command {
     /// Help a cluster that has lost most of its controllers
     #[command(subcommand)]
     Metadata(OfMetadata),
+    /// Make an authority, and certificates for nodes and clients
+    Cert(Wanted),
 }
 
 /// The flags of a broker. Each but `--config`, `--set` and `--accept-loss` may stand in the file under the same name,
@@ -73,12 +84,13 @@ pub struct Serve {
     /// A data directory to empty: what is there moves to the others, and the next start can do without it
     #[arg(long, value_name = "DIR")]
     retire_dir: Vec<PathBuf>,
-    /// Address to listen on [default: 127.0.0.1:9092]
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Option<String>,
-    /// Address that clients are told to connect to [default: that of --listen]
-    #[arg(long, value_name = "HOST:PORT")]
-    advertise: Option<String>,
+    /// Address to listen on, under the name PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL or one of listener.security.protocol.map; may be
+    /// repeated [default: PLAINTEXT://127.0.0.1:9092]
+    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
+    listen: Vec<String>,
+    /// Address that the clients of a listener are told to connect to; may be repeated [default: that of --listen]
+    #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
+    advertise: Vec<String>,
     /// This broker's id [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<i32>,
@@ -92,9 +104,9 @@ pub struct Serve {
     /// Address that other nodes are told to connect to [default: this node's in --controllers, or that of --cluster-listen]
     #[arg(long, value_name = "HOST:PORT")]
     cluster_advertise: Option<String>,
-    /// Address to listen on for admin clients with bootstrap.controllers. They are told its host, or that of --cluster-advertise if it
+    /// Address to listen on for admin clients with bootstrap.controllers, as the listener CONTROLLER. They are told its host, or that of --cluster-advertise if it
     /// stands for all [default: none]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "[PROTOCOL://]HOST:PORT")]
     controller_listen: Option<String>,
     /// What this node is: broker, controller, or broker,controller [default: a broker, and a controller if it is in --controllers]
     #[arg(long, value_name = "LIST")]
@@ -128,12 +140,31 @@ pub struct Serve {
     /// Serve figures as Prometheus' text on /metrics, and /ready and /live; off: do not [default: 127.0.0.1:9644, if free]
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
-    /// File with flags and with settings under Kafka's names, as TOML
+    /// File with flags and with settings under Kafka's names, as TOML; or Kafka's own, if its name ends in .properties
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// A broker setting under Kafka's name, such as num.partitions=8; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// This node's key and certificates, as PEM; read again when it changes. With the name corelog-node it serves between nodes too
+    #[arg(long, value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// Who signs the certificates of clients and nodes, as PEM. Clients of an SSL listener then have to show one
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// A secret of 32 bytes or more, the same on all nodes, by which they know each other instead of by certificates
+    #[arg(long, value_name = "FILE")]
+    cluster_secret: Option<PathBuf>,
+    /// The first users of SCRAM, as lines of NAME=PASSWORD; they are taken if the cluster has none
+    #[arg(long, value_name = "FILE")]
+    scram_users: Option<PathBuf>,
+    /// A token, or USER:PASSWORD, without which --metrics shows nothing; it is under TLS then, if there is a --tls-cert
+    #[arg(long, value_name = "FILE")]
+    metrics_auth: Option<PathBuf>,
+    /// Where failed authentications, denials and changes are written, as lines of JSON; -: standard output [default: there, if clients
+    /// authenticate or there are ACLs]
+    #[arg(long, value_name = "FILE|-|off")]
+    audit_log: Option<PathBuf>,
     /// Listen beyond this machine without encryption and authentication
     #[arg(long)]
     insecure: bool,
@@ -144,25 +175,29 @@ pub struct Serve {
     /// Whether a node of a cluster waits for its own names to be known.
     #[arg(skip)]
     waits_for_names: bool,
+    /// See [`SecurityConfig::wants_secure_nodes`].
+    #[arg(skip)]
+    wants_secure_nodes: bool,
 }
 
 /// Everything that a broker is told at its start.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
+#[cfg_attr(test, derive(Debug))]
 pub struct Settings {
     /// The directories for all data, at least one.
     pub data_dirs: Vec<PathBuf>,
     /// So many of them, the last ones, are to be emptied.
     pub retired_dirs: usize,
-    /// Where to listen.
-    pub listen: SocketAddr,
-    /// The host and port that clients are told; port 0 for that of the listener.
-    pub advertise: (String, u16),
+    /// Those of clients, a broker's first.
+    pub listeners: Vec<ListenerConfig>,
+    /// What else flags say of security.
+    pub security: SecurityConfig,
+    /// Where the audit goes, if that is said.
+    pub audit_log: Option<PathBuf>,
     /// This broker's id.
     pub node_id: i32,
     /// `None` for a broker that is alone.
     pub cluster: Option<ClusterConfig>,
-    /// Where to listen for clients of the controllers, if anywhere.
-    pub controller_listen: Option<SocketAddr>,
     /// Whether it holds partitions; if not, it is a controller only.
     pub is_broker: bool,
     /// Processors for the shards, if named.
@@ -203,16 +238,15 @@ const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 /// Between two look-ups of a name to listen on.
 const NAME_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The largest configuration file that is read, in bytes.
-const LARGEST_FILE: u64 = 1 << 20;
-
 impl Settings {
     /// The static level of this broker's configs: the settings, and what flags stand for under Kafka's names.
     pub fn static_configs(&self) -> BTreeMap<String, String> {
-        let (host, port) = &self.advertise;
+        let list = |address: fn(&ListenerConfig) -> String| {
+            self.listeners.iter().map(|it| format!("{}://{}", it.name(), address(it))).collect::<Vec<_>>().join(",")
+        };
         let of_flags = [
-            ("advertised.listeners", format!("PLAINTEXT://{}", brokers::address(host, port))),
-            ("listeners", format!("PLAINTEXT://{}", self.listen)),
+            ("advertised.listeners", list(|it| it.advertised.address())),
+            ("listeners", list(|it| it.address.to_string())),
             ("log.dirs", shown(&self.data_dirs)),
         ];
         let mut configs = self.broker_configs.clone();
@@ -242,49 +276,46 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
     Ok(given)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the file is read before there is a core with an Io")]
-fn read_file(path: &Path) -> Result<String, String> {
-    let cannot = |why: &dyn std::fmt::Display| format!("Cannot read the configuration file {}: {why}.", path.display());
-    let size = std::fs::metadata(path).map_err(|error| cannot(&error))?.len();
-    if size > LARGEST_FILE {
-        return Err(cannot(&"it is larger than 1 MiB"));
-    }
-    let bytes = std::fs::read(path).map_err(|error| cannot(&error))?;
-    String::from_utf8(bytes).map_err(|_| cannot(&"it is not UTF-8"))
-}
-
 impl Serve {
     /// What the flags say, after the file that they name has been read.
     ///
     /// # Errors
     /// A sentence that says what is wrong and what would be right.
     pub fn read(self) -> Result<Settings, String> {
-        let text = self.config.as_deref().map(read_file).transpose()?;
-        Serve { waits_for_names: true, ..self }.settings(text.as_deref())
+        let file = self
+            .config
+            .as_deref()
+            .map(read_file)
+            .transpose()
+            .map_err(|why| format!("Cannot read the configuration file: {why}."))?;
+        Serve { waits_for_names: true, ..self }.settings(file.as_deref())
     }
 
     /// What the flags say over what `file` says.
     ///
     /// # Errors
     /// A sentence that says what is wrong and what would be right.
-    pub fn settings(mut self, file: Option<&str>) -> Result<Settings, String> {
-        let mut broker_configs = file.map_or(Ok(BTreeMap::new()), read_toml)?;
-        self.take_flags(&mut broker_configs)?;
-        for setting in &self.set {
-            let (key, value) = setting.split_once('=').ok_or_else(|| {
-                format!("--set {setting} has no value; write --set KEY=VALUE, for example --set num.partitions=8.")
-            })?;
-            broker_configs.insert(key.trim().to_owned(), value.trim().to_owned());
+    pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
+        let mut broker_configs = self.take_configs(file.unwrap_or_default())?;
+        if self.listen.is_empty() {
+            self.listen.push(DEFAULT_LISTEN.to_owned());
         }
-        self.take_kafkas_names(&mut broker_configs)?;
-        let listen = self.resolve(self.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
-        self.check_exposure(listen)?;
+        let mut listeners =
+            listeners::read(&self.listen, &self.advertise, &broker_configs, |address| self.resolve(address))?;
+        let (cluster, is_broker) = self.cluster(&mut listeners, &broker_configs)?;
+        if (self.tls_cert.is_some() || self.tls_ca.is_some())
+            && cluster.is_none()
+            && self.metrics_auth.is_none()
+            && !listeners.iter().any(|it| it.protocol.has_tls())
+        {
+            return Err(
+                "--tls-cert or --tls-ca is given, and no listener has TLS; write --listen SSL://HOST:PORT or SASL_SSL://HOST:PORT."
+                    .to_owned(),
+            );
+        }
         if let Some(rack) = self.rack.take() {
             broker_configs.insert("broker.rack".to_owned(), rack);
         }
-        let advertise = advertised("--advertise", self.advertise.as_deref(), listen)?;
-        let controller_listen = self.controller_listen.as_deref().map(|address| self.resolve(address)).transpose()?;
-        let (cluster, is_broker) = self.cluster(listen, &advertise, controller_listen)?;
         let metrics = match self.metrics.as_deref() {
             Some("off") => None,
             given => Some(MetricsAddress {
@@ -292,18 +323,26 @@ impl Serve {
                 is_default: given.is_none(),
             }),
         };
-        if listen.port() != 0 && metrics.as_ref().is_some_and(|metrics| metrics.address == listen) {
-            return Err(format!("--metrics and --listen are both {listen}; give the metrics another port."));
+        let is_of_metrics =
+            |address: &SocketAddr| address.port() != 0 && metrics.is_some_and(|metrics| metrics.address == *address);
+        if let Some(address) = listeners.iter().map(|it| it.address).find(is_of_metrics) {
+            return Err(format!("--metrics and --listen are both {address}; give the metrics another port."));
         }
         let cores = |flag: &str, text: &Option<String>| {
             text.as_deref().map(|text| parse_cores(text).map_err(|why| format!("--{flag}: {why}."))).transpose()
         };
         Ok(Settings {
-            advertise,
+            listeners,
+            security: SecurityConfig {
+                is_insecure: self.insecure,
+                cluster_secret: self.cluster_secret,
+                wants_secure_nodes: self.wants_secure_nodes,
+                scram_users: self.scram_users,
+                metrics_auth: self.metrics_auth,
+            },
+            audit_log: self.audit_log,
             cluster,
-            controller_listen,
             is_broker,
-            listen,
             node_id: self.node_id.unwrap_or(1),
             cores: cores("cores", &self.cores)?,
             metadata_cores: cores("metadata-cores", &self.metadata_cores)?,
@@ -323,6 +362,39 @@ impl Serve {
         })
     }
 
+    /// The settings under Kafka's names, of the file and of flags. What has a flag of its own goes into that.
+    fn take_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
+        let is_kafkas =
+            self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties");
+        let mut configs = if is_kafkas { properties::parse(file)? } else { read_toml(file)? };
+        self.take_flags(&mut configs)?;
+        if is_kafkas {
+            self.take_properties(&mut configs)?;
+        }
+        for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
+            configs.extend(path.as_ref().map(|path| (name.to_owned(), path.display().to_string())));
+        }
+        if self.tls_ca.is_some() {
+            configs.entry("ssl.client.auth".to_owned()).or_insert("required".to_owned());
+        }
+        for setting in &self.set {
+            let (key, value) = setting.split_once('=').ok_or_else(|| {
+                format!("--set {setting} has no value; write --set KEY=VALUE, for example --set num.partitions=8.")
+            })?;
+            if is_secret(key.trim()) && !value.contains(FROM_ENVIRONMENT) {
+                return Err(format!(
+                    "{key} is a secret, and all on this machine can read a command line; put it into the file of --config, or write '{key}=${{env:NAME}}'."
+                ));
+            }
+            configs.insert(key.trim().to_owned(), value.trim().to_owned());
+        }
+        for (name, value) in &mut configs {
+            *value = with_environment(name, value)?;
+        }
+        self.take_kafkas_names(&mut configs)?;
+        Ok(configs)
+    }
+
     /// A container's name may be known only once its process runs.
     #[expect(clippy::disallowed_methods, reason = "it waits before there is a core with an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
@@ -336,29 +408,19 @@ impl Serve {
         }
     }
 
-    fn check_exposure(&self, listen: SocketAddr) -> Result<(), String> {
-        if listen.ip().is_loopback() || self.insecure {
-            return Ok(());
-        }
-        Err(format!(
-            "Listening on {listen} would let anyone who reaches this machine read and write everything: there is \
-             no encryption or authentication on it. Listen on 127.0.0.1, or accept that with --insecure."
-        ))
-    }
-
-    /// How the node is part of a cluster, if it is; and whether it is a broker.
+    /// How the node is part of a cluster, if it is; and whether it is a broker. The listeners become those that it has as such.
     fn cluster(
         &self,
-        for_clients: SocketAddr,
-        advertise: &(String, u16),
-        as_controller: Option<SocketAddr>,
+        listeners: &mut Vec<ListenerConfig>,
+        configs: &BTreeMap<String, String>,
     ) -> Result<(Option<ClusterConfig>, bool), String> {
         let (node_id, roles) = (self.node_id.unwrap_or(1), self.roles.as_deref().map(parse_roles).transpose()?);
         let is_broker = roles.is_none_or(|(is_broker, _)| is_broker);
         let Some(list) = &self.controllers else {
             if self.cluster_listen.is_some()
                 || self.cluster_advertise.is_some()
-                || as_controller.is_some()
+                || self.controller_listen.is_some()
+                || self.cluster_secret.is_some()
                 || !is_broker
             {
                 return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
@@ -375,25 +437,39 @@ impl Serve {
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
             format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
         })?)?;
-        self.check_exposure(listen)?;
-        as_controller.map_or(Ok(()), |address| self.check_exposure(address))?;
-        if listen.port() == 0 || advertise.1 == 0 || as_controller.is_some_and(|address| address.port() == 0) {
+        let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
+        let for_nodes = endpoint(
+            CLUSTER_LISTENER,
+            listeners::advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?,
+        );
+        let endpoints: Vec<Endpoint> =
+            listeners.iter().map(|it| it.advertised.clone()).chain([for_nodes.clone()]).collect();
+        listeners.retain(|_| is_broker);
+        let mut controller_endpoint = None;
+        if let Some((name, given)) = self.controller_listen.as_deref().map(listeners::split) {
+            let (address, name) = (self.resolve(&given)?, name.unwrap_or(CONTROLLER_LISTENER.to_owned()));
+            let protocol =
+                listeners::protocol_of(&name, configs).or((name == CONTROLLER_LISTENER).then_some(Protocol::Plaintext));
+            let protocol = protocol.ok_or(format!(
+                "{name} in --controller-listen is none of PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL."
+            ))?;
+            let named = host_and_port(&given).filter(|_| !address.ip().is_unspecified());
+            let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((for_nodes.host, address.port())));
+            controller_endpoint = Some(advertised.clone());
+            listeners.push(ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Controller });
+        }
+        if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
             return Err(
                 "A node of a cluster tells its ports before it listens on them; name them, and not 0.".to_owned()
             );
         }
-        if is_broker && listen == for_clients {
+        if listeners.iter().any(|it| it.address == listen) {
             return Err(format!("Clients and other nodes both are to come to {listen}; give --listen another port."));
         }
-        let for_nodes = advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?;
-        let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
-        let controller_endpoint = as_controller.map(|address| {
-            let named =
-                self.controller_listen.as_deref().and_then(host_and_port).filter(|_| !address.ip().is_unspecified());
-            endpoint(CONTROLLER_LISTENER, named.unwrap_or_else(|| (for_nodes.0.clone(), address.port())))
-        });
-        let endpoints = vec![endpoint(LISTENER, advertise.clone()), endpoint(CLUSTER_LISTENER, for_nodes)];
-        Ok((Some(ClusterConfig { controllers, listen, endpoints, controller_endpoint }), is_broker))
+        Ok((
+            Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
+            is_broker,
+        ))
     }
 
     /// Takes the flags that stand in the file, where the command line has none.
@@ -408,8 +484,18 @@ impl Serve {
                 *dirs = listed.split(',').map(|dir| PathBuf::from(dir.trim())).collect();
             }
         }
-        fill(&mut self.listen, take("listen"));
-        fill(&mut self.advertise, take("advertise"));
+        fill_list(&mut self.listen, take("listen"));
+        fill_list(&mut self.advertise, take("advertise"));
+        for (name, path) in [
+            ("tls-cert", &mut self.tls_cert),
+            ("tls-ca", &mut self.tls_ca),
+            ("cluster-secret", &mut self.cluster_secret),
+            ("scram-users", &mut self.scram_users),
+            ("metrics-auth", &mut self.metrics_auth),
+            ("audit-log", &mut self.audit_log),
+        ] {
+            fill(path, take(name).map(PathBuf::from));
+        }
         fill(&mut self.controllers, take("controllers"));
         fill(&mut self.cluster_listen, take("cluster-listen"));
         fill(&mut self.cluster_advertise, take("cluster-advertise"));
@@ -431,7 +517,7 @@ impl Serve {
         Ok(())
     }
 
-    /// What Kafka has a name for and this broker a flag: the id may be given by either, an address or directory by the
+    /// What Kafka has a name for and this broker a flag: the id and the listeners may be given by either, the rest by the
     /// flag alone.
     fn take_kafkas_names(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
         for name in ["node.id", "broker.id"] {
@@ -441,9 +527,11 @@ impl Serve {
                 return Err(format!("{name} is {id}, and the node's id is {flag} elsewhere; leave one of them out."));
             }
         }
+        fill_list(&mut self.listen, configs.remove("listeners"));
+        fill_list(&mut self.advertise, configs.remove("advertised.listeners"));
+        // Nodes have a port of their own for each other.
+        configs.remove("inter.broker.listener.name");
         let flags = [
-            ("listeners", "listen"),
-            ("advertised.listeners", "advertise"),
             ("controller.quorum.voters", "controllers"),
             ("controller.quorum.bootstrap.servers", "controllers"),
             ("log.dir", "data-dir"),
@@ -462,9 +550,43 @@ fn fill<T>(flag: &mut Option<T>, file: Option<T>) {
     }
 }
 
+fn fill_list(flag: &mut Vec<String>, file: Option<String>) {
+    if let Some(list) = file.filter(|_| flag.is_empty()) {
+        *flag = list.split(',').map(str::to_owned).collect();
+    }
+}
+
+/// What stands before the name of a variable whose value is meant (Kafka's `EnvVarConfigProvider`).
+const FROM_ENVIRONMENT: &str = "${env:";
+
+/// A value with those of the variables that it names.
+fn with_environment(name: &str, value: &str) -> Result<String, String> {
+    // Else a password would be the very words that say where it is.
+    let is_provider =
+        |word: &str| word != "env" && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if value.split("${").skip(1).filter_map(|rest| rest.split_once(':')).any(|(word, _)| is_provider(word)) {
+        return Err(format!(
+            "{name} names a config provider that there is not; put the value there, or write ${{env:NAME}}."
+        ));
+    }
+    let mut parts = value.split(FROM_ENVIRONMENT);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.try_fold(first, |text, part| {
+        let (variable, rest) = part.split_once('}').ok_or(format!("{name} lacks the }} of its {FROM_ENVIRONMENT}."))?;
+        let set = std::env::var(variable)
+            .map_err(|_| format!("{name} needs the environment variable {variable}; set it."))?;
+        Ok(text + &set + rest)
+    })
+}
+
 /// The file's values by their names: `log.retention.ms = 1` and `[log] retention.ms = 1` mean the same.
-fn read_toml(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let table: toml::Table = text.parse().map_err(|error| format!("The configuration file is not TOML: {error}"))?;
+fn read_toml(bytes: &[u8]) -> Result<BTreeMap<String, String>, String> {
+    let text = str::from_utf8(bytes).map_err(|_| "Cannot read the configuration file: it is not UTF-8.")?;
+    // The whole error would show its line, which may have a secret.
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+        let line = 1 + error.span().map_or(0, |span| text[..span.start].matches('\n').count());
+        format!("The configuration file is not TOML: line {line}: {}", error.message())
+    })?;
     let mut values = BTreeMap::new();
     flatten("", &toml::Value::Table(table), &mut values)?;
     Ok(values)
@@ -538,22 +660,6 @@ pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let (host, port) = (host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?);
     (!host.is_empty() && port > 0).then(|| (host.to_owned(), port))
-}
-
-/// What others are told by the flag of that name: they connect to this address after the first one.
-fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> Result<(String, u16), String> {
-    let (host, port) = match flag {
-        Some(address) => host_and_port(address)
-            .ok_or_else(|| format!("{name} {address} is not HOST:PORT, for example broker1.example.org:9092."))?,
-        None => (listen.ip().to_string(), listen.port()),
-    };
-    if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err(format!(
-            "{host} stands for every address of this machine, and clients cannot connect to that: name the one they \
-             shall use with {name} HOST:PORT."
-        ));
-    }
-    Ok((host, port))
 }
 
 /// A number without a unit is hardly ever meant as bytes if it is as small as this.
@@ -681,14 +787,13 @@ mod tests {
 
     fn settings(flags: &[&str], file: Option<&str>) -> Result<Settings, String> {
         let cli = Cli::try_parse_from([&["corelog"], flags].concat()).map_err(|error| error.to_string())?;
-        cli.serve.settings(file)
+        cli.serve.settings(file.map(str::as_bytes))
     }
 
     #[test]
     fn without_a_word_it_serves_this_machine() {
         let defaults = settings(&[], None).expect("defaults are complete");
-        assert_eq!(defaults.listen, "127.0.0.1:9092".parse().expect("an address"));
-        assert_eq!(defaults.advertise, ("127.0.0.1".to_owned(), 9092));
+        assert_eq!(defaults.listeners, [ListenerConfig::new(Protocol::Plaintext, ([127, 0, 0, 1], 9092).into())]);
         assert_eq!((defaults.node_id, defaults.cores), (1, None));
         let metrics = |flags: &[&str]| settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("an address").metrics;
         let at = |port, is_default| Some(MetricsAddress { address: ([127, 0, 0, 1], port).into(), is_default });
@@ -724,9 +829,8 @@ mod tests {
     }
 
     #[test]
-    fn open_doors_and_unreachable_addresses_are_refused_with_a_remedy() {
+    fn unreachable_addresses_and_wrong_flags_are_refused_with_a_remedy() {
         let refused = |flags: &[&str]| settings(flags, None).expect_err("it is refused");
-        assert!(refused(&["--listen", "0.0.0.0:9092"]).contains("--insecure"));
         assert!(refused(&["--listen", "0.0.0.0:9092", "--insecure"]).contains("--advertise"));
         assert!(refused(&["--advertise", "0.0.0.0:9092"]).contains("every address"));
         assert!(refused(&["--advertise", "[::]:9092"]).contains("every address"));
@@ -734,7 +838,12 @@ mod tests {
         assert!(refused(&["--metrics", "on"]).contains("HOST:PORT"));
         assert!(refused(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
         assert!(refused(&["--set", "num.partitions"]).contains("KEY=VALUE"));
-        assert!(refused(&["--set", "listeners=PLAINTEXT://:9093"]).contains("--listen"));
+        assert!(refused(&["--listen", "MINE://127.0.0.1:1"]).contains("listener.security.protocol.map"));
+        assert!(refused(&["--listen", "127.0.0.1:1,127.0.0.1:2"]).contains("Two listeners"));
+        assert!(refused(&["--advertise", "SSL://a:1"]).contains("no such listener"));
+        assert!(refused(&["--tls-cert", "a.pem"]).contains("SSL://"));
+        assert!(!refused(&["--set", "listener.name.a.ssl.key.password=hunter2"]).contains("hunter2"));
+        assert!(refused(&["--set", "ssl.key.password=${env:NOBODY_HAS_SET_THIS}"]).contains("set it"));
         for name in ["log.dir", "log.dirs"] {
             assert!(refused(&["--set", &format!("{name}=/big/disk")]).contains("use --data-dir"));
         }
@@ -758,10 +867,37 @@ mod tests {
         );
         assert_eq!(settings(&["--memory", "536870912"], None).expect("bytes").memory_bytes, Some(512 << 20));
         let open = ["--listen", "0.0.0.0:9092", "--insecure", "--advertise", "b1:9093"];
-        assert_eq!(settings(&open, None).expect("accepted").advertise, ("b1".to_owned(), 9093));
+        assert_eq!(settings(&open, None).expect("accepted").listeners[0].advertised.address(), "b1:9093");
         let v6 = settings(&["--listen", "[::1]:0"], None).expect("loopback");
-        assert_eq!(v6.advertise, ("::1".to_owned(), 0));
         assert_eq!(v6.static_configs()["advertised.listeners"], "PLAINTEXT://[::1]:0");
+    }
+
+    #[test]
+    fn kafkas_file_is_read_as_it_is() {
+        let read = |more: &str| {
+            let file = "process.roles=broker,controller\nnode.id=2\nlog.dirs=/a, /b\ncontroller.listener.names=CONTROLLER\n\
+                listeners=OUT://:9092,CONTROLLER://127.0.0.1:9093\nadvertised.listeners=out://b:1\nnum.io.threads=8\nzookeeper.connect=z\n\
+                listener.security.protocol.map=OUT:SASL_SSL,CONTROLLER:SSL\nnum.partitions : \\\n 3\n";
+            settings(&["--config", "server.properties"], Some(&format!("{file}{more}")))
+        };
+        let alone = read("controller.quorum.bootstrap.servers=localhost:9093").expect("it is one node");
+        assert_eq!((alone.node_id, shown(&alone.data_dirs), alone.cluster.is_none()), (2, "/a,/b".to_owned(), true));
+        assert_eq!(Vec::from_iter(alone.broker_configs.keys()), ["listener.security.protocol.map", "num.partitions"]);
+        let [listener] = &alone.listeners[..] else { panic!("{:?}", alone.listeners) };
+        assert_eq!(
+            (listener.name(), listener.protocol, listener.advertised.address()),
+            ("OUT", Protocol::SaslSsl, "b:1".to_owned())
+        );
+        let node = read("controller.quorum.voters=1@a:9093,2@b:9093").expect("it is one of two");
+        assert!(node.security.wants_secure_nodes && node.cluster.is_some_and(|cluster| cluster.listen.port() == 9093));
+        for (line, remedy) in [
+            ("controller.quorum.bootstrap.servers=a:9093,b:9093", "controller.quorum.voters"),
+            ("create.topic.policy.class.name=com.example.Mine", "no counterpart"),
+            ("listener.name.out.ssl.engine.factory.class=com.example.Mine", "no counterpart"),
+            ("ssl.key.password=${file:/secrets:key}", "config provider"),
+        ] {
+            assert!(read(line).expect_err(line).contains(remedy), "{line}");
+        }
     }
 
     #[test]

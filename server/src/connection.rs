@@ -11,32 +11,29 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::rc::{Rc, Weak};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine::accounts::{self, Reservation};
 use engine::io::local::Bell;
 use engine::io::{BYTES_COPIED_PER_COST, Class, Instant, Pace, Stream};
-use engine::limits::CONNECTION_BYTES;
 use engine::node::Accepted;
 use engine::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
 use futures_lite::future;
 
-use crate::broker::Broker;
+use crate::authentication::{self, Authenticator};
+use crate::broker::{Broker, connection_bytes};
 use crate::call::{Answer, Call, HangUp, Overlap, copy_out, reserve_now};
 use crate::client::{Client, Presence};
 use crate::dispatch::{self, Pending};
 use crate::memory::with_memory;
-use crate::{allocator, handlers, limits};
+use crate::{allocator, handlers, limits, listener};
 
 /// A connection's state, shared by its reader, its writer and its requests.
 pub struct Connection {
     broker: Rc<Broker>,
     /// All of the core.
     all: Rc<Connections>,
-    /// What it takes when it is idle.
-    _held: Reservation,
     stream: Stream,
     client: Rc<Client>,
     window: RefCell<Window>,
@@ -132,11 +129,23 @@ pub(crate) enum End {
 
 /// Serves a connection until its end.
 pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) {
-    let connection = Rc::new(Connection::new(broker.clone(), all.clone(), stream, accepted));
+    let client =
+        Client::new(accepted.peer, broker.config.security.listeners[accepted.listener].clone(), all.next_number());
+    let mut held = broker.core.accounts().nothing(accounts::Class::Connections);
+    held.hold(connection_bytes(client.listener.tls.is_some()));
+    // In a box, or the connection would have the room for all its life.
+    if let Some((stream, authenticator)) = Box::pin(authentication::begin(&broker, &client, stream)).await {
+        serve_requests(Rc::new(Connection::new(broker.clone(), all, stream, client)), authenticator).await;
+    }
+    listener::on_end(&broker, accepted);
+}
+
+async fn serve_requests(connection: Rc<Connection>, authenticator: Option<Box<Authenticator>>) {
+    let Connection { broker, all, .. } = &*connection;
     all.add(&connection);
     if !broker.is_stopping() {
         broker.io().spawn(Class::Foreground, write_answers(connection.clone()));
-        let end = connection.read_requests().await;
+        let end = connection.read_requests(authenticator).await;
         connection.report(&end);
         connection.client.go(Presence::Leaving);
         connection.window.borrow_mut().reader_gone = true;
@@ -144,13 +153,12 @@ pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, acc
         connection.changed.until(|| connection.window.borrow().writer_gone.then_some(())).await;
     }
     connection.stream.shutdown();
-    handlers::share_fetch::disconnected(&broker, connection.client.number);
+    handlers::share_fetch::disconnected(broker, connection.client.number);
     all.remove(connection.client.number);
-    broker.config.shared.connections.fetch_sub(1, Ordering::Relaxed);
 }
 
 impl Connection {
-    fn new(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) -> Connection {
+    fn new(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, client: Client) -> Connection {
         let window = Window {
             queue: VecDeque::new(),
             unanswered: 0,
@@ -161,13 +169,10 @@ impl Connection {
         };
         let active = Cell::new(broker.io().now());
         let (window, changed) = (RefCell::new(window), Bell::default());
-        let mut held = broker.core.accounts().nothing(accounts::Class::Connections);
-        held.hold(CONNECTION_BYTES);
-        let client = Rc::new(Client::anonymous(accepted, all.next_number()));
+        let client = Rc::new(client);
         Connection {
             broker,
             all,
-            _held: held,
             stream,
             client,
             window,
@@ -195,7 +200,7 @@ impl Connection {
     fn count(&self, end: &End) {
         let refusals = &self.broker.io().stats().refusals;
         match end {
-            End::Closed => {}
+            End::Closed | End::Refused(HangUp::Unauthenticated(_)) => {}
             End::Frame(_) => refusals.size.add(1),
             End::Refused(HangUp::Malformed(_)) => refusals.malformed.add(1),
             End::Refused(HangUp::NotServed { .. }) => refusals.not_served.add(1),
@@ -210,7 +215,7 @@ impl Connection {
         }
     }
 
-    async fn read_requests(self: &Rc<Self>) -> End {
+    async fn read_requests(self: &Rc<Self>, mut authenticator: Option<Box<Authenticator>>) -> End {
         let mut reader = Reader {
             connection: self,
             buffer: BytesMut::new(),
@@ -218,25 +223,49 @@ impl Connection {
             was_filled: false,
             held: None,
             began: Instant::default(),
+            is_of_stranger: false,
         };
         loop {
             self.unmuted().await;
-            let (frame, held) = match reader.next().await {
+            let sasl =
+                self.client.listener.sasl.as_ref().filter(|_| authenticator.as_ref().is_some_and(|it| it.is_new()));
+            reader.is_of_stranger = sasl.is_some();
+            let most = sasl.map_or(self.broker.limits.request_bytes, |sasl| sasl.request_bytes.min(limits::SEAT_BYTES));
+            let (frame, held) = match reader.next(most).await {
                 Ok(next) => next,
                 Err(end) => return end,
             };
-            if let Err(end) = self.start(frame, held).await {
+            if let Err(end) = self.start(frame, held, authenticator.as_deref_mut()).await {
                 return end;
             }
         }
     }
 
-    async fn start(self: &Rc<Self>, frame: Bytes, held: Reservation) -> Result<(), End> {
-        let bytes = frame.len();
-        let call = Call::open(frame, held, self.client.clone(), self.broker.quotas.clone()).map_err(End::Refused)?;
-        self.admit(call.overlap(), bytes).await?;
-        self.unmuted().await;
-        let pending = dispatch::start(&self.broker, call).await.map_err(End::Refused)?;
+    async fn start(
+        self: &Rc<Self>,
+        frame: Bytes,
+        held: Reservation,
+        authenticator: Option<&mut Authenticator>,
+    ) -> Result<(), End> {
+        let (broker, bytes) = (&self.broker, frame.len());
+        let pending = match authenticator {
+            Some(authenticator) if authenticator.wants_raw_token() => {
+                self.admit(Overlap::Barrier, bytes).await?;
+                Pending::Answered(Some(Box::pin(authenticator.raw_token(broker, &self.client, &frame)).await))
+            }
+            authenticator => {
+                let call = Call::open(frame, held, self.client.clone(), broker.quotas.clone()).map_err(End::Refused)?;
+                self.admit(call.overlap(), bytes).await?;
+                self.unmuted().await;
+                match authenticator.filter(|authenticator| !authenticator.lets_pass(call.api, broker.io().now())) {
+                    Some(authenticator) => Box::pin(authenticator.answer(broker, &call))
+                        .await
+                        .map(|answer| Pending::Answered(Some(answer))),
+                    None => dispatch::start(broker, call).await,
+                }
+                .map_err(End::Refused)?
+            }
+        };
         self.mute(pending.throttle());
         let mut window = self.window.borrow_mut();
         window.unanswered += 1;
@@ -432,13 +461,14 @@ struct Reader<'a> {
     held: Option<Reservation>,
     /// When its first bytes came.
     began: Instant,
+    /// Whether its seat in the lobby stands for its memory: a stranger takes none of what known clients wait for.
+    is_of_stranger: bool,
 }
 
 impl Reader<'_> {
-    /// The next frame, with its memory.
-    async fn next(&mut self) -> Result<(Bytes, Reservation), End> {
+    /// The next frame, of up to `max` bytes, with its memory.
+    async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), End> {
         let connection = self.connection;
-        let max = connection.broker.limits.request_bytes;
         loop {
             let Some(size) = announced_size(&self.buffer, max).map_err(End::Frame)? else {
                 self.fill(None).await?;
@@ -501,6 +531,10 @@ impl Reader<'_> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, class_of(size));
         let mut held = self.held.take().unwrap_or_else(|| broker.core.accounts().nothing(class));
+        if self.is_of_stranger {
+            self.held = Some(held);
+            return Ok(());
+        }
         let more = bytes.saturating_sub(held.bytes());
         let is_slow = connection.body.get().is_some_and(|body| body.is_slow(broker.io().now()));
         {
@@ -608,6 +642,10 @@ async fn write_answers(connection: Rc<Connection>) {
         }
     }
     connection.client.go(Presence::Gone);
+    if connection.stream.has_tls() {
+        let goodbye = async { drop(connection.stream.say_goodbye().await) };
+        future::or(goodbye, connection.broker.io().sleep(limits::GOODBYE_PATIENCE)).await;
+    }
     connection.window.borrow_mut().writer_gone = true;
     connection.stream.shutdown();
     connection.changed.ring();
@@ -769,6 +807,7 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
     while !broker.is_stopping() {
         broker.io().sleep(limits::JANITOR_INTERVAL).await;
         allocator::give_back();
+        broker.audit.tick();
         let now = broker.io().now();
         let exceeded = broker.core.accounts().exceeded();
         debug_assert!(

@@ -153,6 +153,7 @@ fn changes_nothing(api_key: ApiKey) -> bool {
             | ApiKey::ListPartitionReassignments
             | ApiKey::DescribeClientQuotas
             | ApiKey::DescribeUserScramCredentials
+            | ApiKey::DescribeDelegationToken
             | ApiKey::DescribeQuorum
             | ApiKey::DescribeCluster
             | ApiKey::DescribeProducers
@@ -209,10 +210,10 @@ fn serve<'c>(broker: &'c Rc<Broker>, call: &'c Call) -> Pin<Box<dyn Future<Outpu
         Api::AlterClientQuotas => Box::pin(handlers::quotas::alter(broker, call)),
         Api::DescribeUserScramCredentials => Box::pin(async { handlers::credentials::describe_scram(broker, call) }),
         Api::AlterUserScramCredentials => Box::pin(handlers::credentials::alter_scram(broker, call)),
-        Api::CreateDelegationToken => Box::pin(async { handlers::credentials::create_token(call) }),
-        Api::RenewDelegationToken => Box::pin(async { handlers::credentials::renew_token(call) }),
-        Api::ExpireDelegationToken => Box::pin(async { handlers::credentials::expire_token(call) }),
-        Api::DescribeDelegationToken => Box::pin(async { handlers::credentials::describe_tokens(call) }),
+        Api::CreateDelegationToken => Box::pin(handlers::tokens::create(broker, call)),
+        Api::RenewDelegationToken => Box::pin(handlers::tokens::renew(broker, call)),
+        Api::ExpireDelegationToken => Box::pin(handlers::tokens::expire(broker, call)),
+        Api::DescribeDelegationToken => Box::pin(handlers::tokens::describe(broker, call)),
         Api::ConsumerGroupHeartbeat => Box::pin(handlers::consumer_groups::heartbeat(broker, call)),
         Api::ConsumerGroupDescribe => Box::pin(handlers::consumer_groups::describe(broker, call)),
         Api::ShareFetch => Box::pin(handlers::share_fetch::fetch(broker, call)),

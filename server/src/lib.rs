@@ -1,7 +1,7 @@
 //! The broker: from sockets to shards.
 //!
-//! Read in this order: [`broker`] is what runs on each core, [`listener`] brings connections, [`connection`]
-//! cuts them into requests, [`dispatch`] finds the handler, [`handlers`] ask shards and controller. Only the
+//! Read in this order: [`broker`] is what runs on each core, [`listener`] brings connections, [`authentication`] finds out
+//! whose they are, [`connection`] cuts them into requests, [`dispatch`] finds the handler, [`handlers`] ask shards and controller. Only the
 //! binary chooses a backend; everything here reaches the world through the engine's `Io`, but for the threads of
 //! [`metrics`], which shows what [`figures`] counts, and of [`logging`].
 
@@ -22,9 +22,11 @@ macro_rules! planted {
 pub mod access;
 pub mod allocator;
 pub mod apis;
+pub mod authentication;
 pub mod authorizer;
 pub mod broker;
 pub mod call;
+pub mod changes;
 pub mod client;
 pub mod config;
 pub mod connection;
@@ -40,4 +42,6 @@ pub mod memory;
 pub mod metrics;
 pub mod operate;
 pub mod quota;
+pub mod renewal;
 pub mod run;
+pub mod security;

@@ -110,14 +110,11 @@ pub const METRICS_REQUEST_BYTES: usize = 8 << 10;
 /// Header lines of one that are read.
 pub const METRICS_HEADERS: usize = 64;
 
-/// Such requests that are served at the same time; others are served one by one, in a hurry.
+/// Such requests that are served at the same time.
 pub const METRICS_AT_ONCE: usize = 32;
 
 /// How long such a request, and how long its answer, may take.
 pub const METRICS_PATIENCE: Duration = Duration::from_secs(2);
-
-/// The same of one beyond [`METRICS_AT_ONCE`]: those after it wait for it.
-pub const METRICS_HURRY: Duration = Duration::from_millis(5);
 
 /// Lines of the log that may wait for who reads it; each has some hundred bytes.
 pub const LOG_LINES: usize = 1024;
@@ -175,3 +172,59 @@ pub const LEAST_FLUSH_WAIT: Duration = Duration::from_secs(5);
 /// Metadata waits so long at most for a failover that is under way. A client asks as soon as it has lost its leader; told the dead one, it
 /// asks again up to a second later.
 pub const METADATA_HOLD: Duration = Duration::from_millis(300);
+
+/// What a handshake of TLS or an exchange of SASL may hold, in bytes: rustls takes messages of up to 64 KiB, and no mechanism has longer tokens.
+pub const SEAT_BYTES: usize = 64 << 10;
+
+/// So many of them are under way on a core with so much memory: a sixteenth of it, and no more than it finishes in a second or two.
+pub fn seats(memory_bytes: u64) -> usize {
+    (memory_bytes as usize / 16 / SEAT_BYTES).clamp(SEATS_OF_ANY_ADDRESS, 1024)
+}
+
+/// How long one of them keeps its seat while others wait: some round trips around the world, behind a thousand other handshakes.
+pub const SEAT_GRACE: Duration = Duration::from_secs(2);
+
+/// An address may have so many seats more than another one that waits.
+pub const SEATS_OF_ANY_ADDRESS: usize = 8;
+
+/// How often the lobby is looked at while anybody is in it.
+pub const LOBBY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most certificates that a client may show, and their bytes. Chains have two or three, of one or two KiB each.
+pub const CERTIFICATES: usize = 10;
+
+/// See [`CERTIFICATES`].
+pub const CERTIFICATES_BYTES: usize = 16 << 10;
+
+/// Between two re-authentications of a connection, as in Kafka.
+pub const REAUTHENTICATION_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the end of a connection waits for its client to take TLS's last word.
+pub const GOODBYE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// How often the files of keys and certificates are read again.
+pub const STORES_INTERVAL: Duration = Duration::from_secs(10);
+
+/// From so many days before the end of a certificate the log tells of it, once a day.
+pub const EXPIRY_WARNING_DAYS: i64 = 14;
+
+/// The least time between two fetches of the keys that sign tokens.
+pub const JWKS_PAUSE: Duration = Duration::from_secs(1);
+
+/// Lines of the audit that a core writes in a second, of failures and of denials each.
+pub const AUDIT_LINES_A_SECOND: u32 = 100;
+
+/// Lines of the audit that may wait for who reads it.
+pub const AUDIT_LINES: usize = 1024;
+
+/// How much of a name or a reason stands in one, in bytes.
+pub const AUDIT_TEXT_BYTES: usize = 512;
+
+/// How much of a list does.
+pub const AUDIT_LIST_BYTES: usize = 8 << 10;
+
+/// Lines that tell of one request's changes.
+pub const AUDIT_LINES_OF_REQUEST: usize = 512;
+
+/// Decisions of the ACLs that a core remembers, each for one connection and one topic.
+pub const DECISIONS: usize = 4096;

@@ -1,12 +1,14 @@
 //! Accepts connections on core 0 and deals them out to the shards' cores in turn.
 //!
 //! The invariant: a connection is counted from its acceptance until its end, and no more than
-//! `max.connections` are, but for one at a controller's listener; further ones wait in the kernel's queue. It reads nothing from them.
+//! `max.connections` are, but for one at each further listener; further ones wait in the kernel's queue. It reads nothing from them.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,14 +20,15 @@ use engine::node::Accepted;
 use crate::broker::Broker;
 use crate::limits;
 use crate::quota::{ConnectionRates, Windows};
+use crate::security::listener::ListenerConfig;
 
 /// Listens. Who connects waits in the kernel's queue until [`accept`].
 ///
 /// # Errors
 /// The sentence that says why it cannot listen there.
-pub async fn listen(broker: &Broker, address: SocketAddr, endpoint_type: EndpointType) -> Result<Listener, String> {
-    let flag = if endpoint_type == EndpointType::Broker { "--listen" } else { "--controller-listen" };
-    broker.io().listen(address).await.map_err(|error| cannot_listen(address, flag, &error))
+pub async fn listen(broker: &Broker, config: &ListenerConfig) -> Result<Listener, String> {
+    let flag = if config.endpoint_type == EndpointType::Broker { "--listen" } else { "--controller-listen" };
+    broker.io().listen(config.address).await.map_err(|error| cannot_listen(config.address, flag, &error))
 }
 
 fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
@@ -45,13 +48,14 @@ fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
     }
 }
 
-/// Accepts connections until the node stops.
-pub async fn accept(broker: Rc<Broker>, listener: Listener, endpoint_type: EndpointType) {
+/// Accepts connections for the listener with that place among the node's, until the node stops.
+pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
+    let name = broker.config.security.listeners[place].config.name();
     let mut next = 0;
     let mut gate = Gate::new(&broker);
     let mut complaints = Complaints::default();
     while !broker.is_stopping() {
-        wait_for_room(&broker, &mut complaints).await;
+        wait_for_room(&broker, place, &mut complaints).await;
         let accepted = futures_lite::future::or(async { Some(listener.accept().await) }, async {
             broker.stopping.rung_since(0).await;
             None
@@ -60,10 +64,10 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, endpoint_type: Endpo
             None => return,
             Some(Ok((stream, peer))) => {
                 if let Some(stream) = gate.admit(&broker, stream, peer) {
-                    deal(&broker, next, stream, Accepted { peer, endpoint_type });
+                    deal(&broker, next, stream, Accepted { peer, listener: place });
                     next = (next + 1) % broker.config.node.serving_cores();
                 }
-                let pause = gate.pause(&broker);
+                let pause = gate.pause(&broker, name);
                 if !pause.is_zero() {
                     broker.io().sleep(pause).await;
                 }
@@ -95,10 +99,16 @@ impl Gate {
         Gate { rates: ConnectionRates::default(), windows, held: Rc::default() }
     }
 
-    /// The connection, unless its address has had too many: then it is closed, but only after the time in
+    /// The connection, unless its address has too many, or has had too many of late: then it is closed, the latter only after the time in
     /// which a new one would be too many again, or a window.
     fn admit(&mut self, broker: &Rc<Broker>, stream: Stream, peer: SocketAddr) -> Option<Stream> {
         let ip = peer.ip().to_canonical();
+        if addresses(broker).get(&ip).copied().unwrap_or(0)
+            >= broker.image().broker_values(broker.settings()).connections_of(ip)
+        {
+            broker.io().stats().connections.refused.address.add(1);
+            return None;
+        }
         let bound = quotas::connection_rate(&broker.image().quotas, ip);
         let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, bound) else { return Some(stream) };
         broker.io().stats().connections.refused.rate.add(1);
@@ -115,9 +125,9 @@ impl Gate {
     }
 
     /// How long to wait before the next connection is accepted.
-    fn pause(&mut self, broker: &Broker) -> Duration {
+    fn pause(&mut self, broker: &Broker, listener: &str) -> Duration {
         let image = broker.image();
-        let bound = image.broker_values(broker.settings()).listener_bound("max.connection.creation.rate");
+        let bound = image.broker_values(broker.settings()).listener_bound(listener, "max.connection.creation.rate");
         if bound >= i64::from(i32::MAX) {
             return Duration::ZERO;
         }
@@ -145,10 +155,18 @@ impl Complaints {
     }
 }
 
-async fn wait_for_room(broker: &Broker, complaints: &mut Complaints) {
-    let full = || broker.config.shared.connections.load(Ordering::Relaxed) >= broker.max_connections();
+async fn wait_for_room(broker: &Broker, place: usize, complaints: &mut Complaints) {
+    let listener = &broker.config.security.listeners[place];
+    let own = || {
+        broker.image().broker_values(broker.settings()).listener_bound(listener.config.name(), "max.connections")
+            as usize
+    };
+    let full = || {
+        broker.config.shared.connections.load(Ordering::Relaxed) >= broker.max_connections()
+            || listener.connections.load(Ordering::Relaxed) >= own()
+    };
     if full() {
-        let most = broker.max_connections();
+        let most = broker.max_connections().min(own());
         complaints.say(broker.io().now(), || {
             format!("all {most} connections are in use (max.connections, or what descriptors, memory and cores there are), new ones wait")
         });
@@ -161,8 +179,26 @@ async fn wait_for_room(broker: &Broker, complaints: &mut Complaints) {
 fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
     let stream = stream.detach().expect("nobody else has the stream yet");
     broker.config.shared.connections.fetch_add(1, Ordering::Relaxed);
+    broker.config.security.listeners[accepted.listener].connections.fetch_add(1, Ordering::Relaxed);
+    *addresses(broker).entry(accepted.peer.ip().to_canonical()).or_default() += 1;
     broker.io().stats().connections.accepted.add(1);
     broker.core.hand_over(core, stream, accepted);
+}
+
+/// A connection that was dealt out has ended.
+pub fn on_end(broker: &Broker, accepted: Accepted) {
+    broker.config.shared.connections.fetch_sub(1, Ordering::Relaxed);
+    broker.config.security.listeners[accepted.listener].connections.fetch_sub(1, Ordering::Relaxed);
+    let (mut addresses, ip) = (addresses(broker), accepted.peer.ip().to_canonical());
+    let count = addresses.get_mut(&ip).expect("it was counted");
+    *count -= 1;
+    if *count == 0 {
+        addresses.remove(&ip);
+    }
+}
+
+fn addresses(broker: &Broker) -> MutexGuard<'_, BTreeMap<IpAddr, i64>> {
+    broker.config.shared.addresses.lock().expect("no holder of the lock panics")
 }
 
 #[cfg(test)]

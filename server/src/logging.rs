@@ -1,18 +1,21 @@
-//! What the broker says of itself, on standard error.
+//! What the broker says of itself, on standard error; and where its audit goes.
 //!
 //! A thread of its own writes there, because who reads may stand still or be gone, and the disk behind a file may be full.
 //! The invariant: saying something costs a core the memory of a line. When [`LOG_LINES`] wait to be written the next ones
 //! are lost and counted, and so is what cannot be written at all.
 
+use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
 use engine::io::uring;
 use tracing_subscriber::EnvFilter;
 
-use crate::limits::{LOG_LINES, LOG_PATIENCE};
+use crate::limits::{AUDIT_LINES, LOG_LINES, LOG_PATIENCE};
 
 /// The variable that names the levels, such as `debug` or `corelog=trace,info`; `info` if it is unset.
 const LEVELS: &str = "CORELOG_LOG";
@@ -46,6 +49,44 @@ pub fn start() -> Result<(), String> {
     let ansi = io::IsTerminal::is_terminal(&io::stderr());
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Lines).with_ansi(ansi).init();
     Ok(())
+}
+
+/// Has what is sent written to the end of that file, or for `-` to standard output.
+///
+/// # Errors
+/// The sentence that says why it cannot.
+pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
+    let (path, (sender, lines)) = (path.to_owned(), sync_channel::<String>(AUDIT_LINES));
+    let cannot = |error| format!("The audit cannot be written to {}: {error}. See --audit-log.", path.display());
+    let mut file = (path != Path::new("-")).then(|| open_audit(&path)).transpose().map_err(cannot)?;
+    let of_thread = path.clone();
+    let write = move || {
+        let mut has_failed = false;
+        for line in lines {
+            // Who rotates it has moved it away, and may have made another.
+            if let Some(file) = file.as_mut().filter(|file| !is_at(file, &of_thread))
+                && let Ok(new) = open_audit(&of_thread)
+            {
+                *file = new;
+            }
+            let written = file
+                .as_mut()
+                .map_or_else(|| io::stdout().write_all(line.as_bytes()), |file| file.write_all(line.as_bytes()));
+            if let (false, Err(error)) = (std::mem::replace(&mut has_failed, written.is_err()), written) {
+                tracing::error!("lines of the audit are lost: {error}");
+            }
+        }
+    };
+    uring::spawn_beside("audit", None, write).map(|()| sender).map_err(cannot)
+}
+
+fn open_audit(path: &Path) -> io::Result<File> {
+    File::options().append(true).create(true).mode(0o600).open(path)
+}
+
+fn is_at(file: &File, path: &Path) -> bool {
+    let [own, there] = [file.metadata(), path.metadata()].map(|it| it.ok().map(|it| (it.dev(), it.ino())));
+    own == there
 }
 
 /// Says why the process ends, however much waits, and waits until all is written, or [`LOG_PATIENCE`] is over.

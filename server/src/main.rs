@@ -13,6 +13,8 @@ use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, Shared};
 use corelog::config::{Cli, Command, Settings, bearable_memory, check_address_space, check_descriptors};
 use corelog::cores::CorePlan;
+use corelog::security::certificates;
+use corelog::security::node::Security;
 use corelog::{logging, look, metrics, operate, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
@@ -40,6 +42,7 @@ fn main() -> ExitCode {
         Some(Command::Serve(serve)) => *serve,
         Some(Command::Log(look)) => return status(look::run(look)),
         Some(Command::Cluster(command)) => return status(operate::cluster(command).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Cert(wanted)) => return status(certificates::make(&wanted).map(|()| ExitCode::SUCCESS)),
         Some(Command::Metadata(command)) => return status(operate::metadata(command).map(|()| ExitCode::SUCCESS)),
     };
     let outcome = logging::start().and_then(|()| serve.read()).and_then(|settings| run(&settings));
@@ -97,15 +100,20 @@ fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfi
         max_disk: settings.max_disk,
         cluster: settings.cluster.clone(),
     };
-    let (advertised_host, advertised_port) = settings.advertise.clone();
-    Ok(Arc::new(BrokerConfig {
-        node: Arc::new(node),
-        listen: settings.listen,
-        controller_listen: settings.controller_listen,
-        advertised_host,
-        advertised_port,
-        shared: Shared::default(),
-    }))
+    let security = security(settings, &node.settings)?;
+    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, shared: Shared::default() }))
+}
+
+fn security(settings: &Settings, of_broker: &BrokerSettings) -> Result<Security, String> {
+    let (configs, flags) = (&of_broker.static_configs, &settings.security);
+    let mut security = Security::new(&settings.listeners, configs, flags)?;
+    settings.cluster.iter().try_for_each(|cluster| security.join(cluster, flags))?;
+    settings.metrics.iter().try_for_each(|metrics| security.check_metrics(metrics.address, flags))?;
+    let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
+    let by_default = (security.has_secured_listener() || has_acls).then_some(Path::new("-"));
+    let audit_log = settings.audit_log.as_deref().or(by_default).filter(|path| *path != Path::new("off"));
+    security.audit = audit_log.map(logging::start_audit).transpose()?;
+    Ok(security)
 }
 
 /// The shards spin as asked for; the metadata never does where it would take the time from a shard.
@@ -128,8 +136,16 @@ impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
         let mailbox = self.mailboxes.lock().expect("no holder of the lock panics")[io.core()].take();
         let mailbox = mailbox.expect("a core runs once");
-        let ready = |cluster_id: &str, address: Option<SocketAddr>| {
-            let state = address.map_or("ready".to_owned(), |address| format!("listening on {address}"));
+        let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
+            let shown = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| match listener
+                .config
+                .name()
+            {
+                "PLAINTEXT" => address.to_string(),
+                name => format!("{address} ({name})"),
+            });
+            let shown = shown.collect::<Vec<_>>().join(" and ");
+            let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {shown}") };
             let data_dirs = look::shown(&self.config.node.data_dirs);
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
         };

@@ -12,20 +12,20 @@ mod exposition;
 mod process;
 
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use engine::io::{Instant, uring};
 use engine::stats::CoreStats;
+use rustls::ServerConnection;
 
 use crate::broker::{BrokerConfig, Shared};
 use crate::config::MetricsAddress;
 use crate::cores::CorePlan;
 use crate::limits::{
-    ACCEPT_PAUSE, HEARTBEAT_PATIENCE, METRICS_AT_ONCE, METRICS_HEADERS, METRICS_HURRY, METRICS_PATIENCE,
-    METRICS_REQUEST_BYTES,
+    ACCEPT_PAUSE, HEARTBEAT_PATIENCE, METRICS_AT_ONCE, METRICS_HEADERS, METRICS_PATIENCE, METRICS_REQUEST_BYTES,
 };
 
 /// Listens where the settings say, if anywhere.
@@ -55,11 +55,13 @@ pub fn listen(wanted: Option<MetricsAddress>) -> Result<Option<TcpListener>, Str
 /// # Errors
 /// If there can be no thread for it.
 pub fn serve(listener: TcpListener, config: Arc<BrokerConfig>, plan: &CorePlan) -> io::Result<()> {
-    tracing::info!("metrics on http://{}/metrics", listener.local_addr()?);
+    let scheme =
+        if config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) { "https" } else { "http" };
+    tracing::info!("metrics on {scheme}://{}/metrics", listener.local_addr()?);
     // Where the metadata shares a shard's processor, the system finds it one with nothing to do.
     let processor = (!plan.metadata_shares()).then_some(plan.metadata);
     let (shards, process) = (plan.shards.len(), process::Process::open());
-    let watch = Arc::new(Watch { config, shards, process, served: AtomicUsize::new(0) });
+    let watch = Arc::new(Watch { config, shards, process, served: Mutex::default(), ended: Condvar::new() });
     uring::spawn_beside("metrics", processor, move || watch.serve(&listener))
 }
 
@@ -67,8 +69,9 @@ struct Watch {
     config: Arc<BrokerConfig>,
     shards: usize,
     process: process::Process,
-    /// Requests under way.
-    served: AtomicUsize,
+    /// Requests under way, the oldest first.
+    served: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
+    ended: Condvar,
 }
 
 /// What is answered: a status line's end, a type, a body.
@@ -80,40 +83,64 @@ impl Watch {
     fn serve(self: &Arc<Watch>, listener: &TcpListener) {
         loop {
             match listener.accept() {
-                Ok((stream, _)) => self.answer_beside(stream),
+                Ok((stream, peer)) => self.answer_beside(Arc::new(stream), peer.ip()),
                 Err(_) => std::thread::park_timeout(ACCEPT_PAUSE),
             }
         }
     }
 
-    /// Answers on another thread, unless there are too many or none is to be had.
-    fn answer_beside(self: &Arc<Watch>, mut stream: TcpStream) {
-        // Who leaves early, or never asks, misses only the own answer.
-        if self.served.fetch_add(1, Ordering::Relaxed) >= METRICS_AT_ONCE {
-            drop(self.answer(&mut stream, METRICS_HURRY));
-            self.served.fetch_sub(1, Ordering::Relaxed);
-            return;
+    /// Answers on another thread. If there are too many, the oldest of the address with most is ended first.
+    fn answer_beside(self: &Arc<Watch>, stream: Arc<TcpStream>, address: IpAddr) {
+        let mut served = self.served();
+        while served.len() >= METRICS_AT_ONCE {
+            let of = |address: &IpAddr| served.iter().filter(|(other, _)| other == address).count();
+            let (_, oldest) = served.iter().rev().max_by_key(|(address, _)| of(address)).expect("there are many");
+            drop(oldest.shutdown(Shutdown::Both));
+            served = self.ended.wait(served).expect("no holder of the lock panics");
         }
+        served.push((address, stream.clone()));
         let watch = self.clone();
         let body = move || {
-            drop(watch.answer(&mut stream, METRICS_PATIENCE));
-            watch.served.fetch_sub(1, Ordering::Relaxed);
+            // Who leaves early, or never asks, misses only the own answer.
+            drop(watch.answer(&stream));
+            watch.served().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
+            watch.ended.notify_one();
         };
         if uring::spawn_beside("metrics", None, body).is_err() {
-            self.served.fetch_sub(1, Ordering::Relaxed);
+            served.pop();
         }
     }
 
-    fn answer(&self, stream: &mut TcpStream, patience: Duration) -> io::Result<()> {
-        let (status, kind, body) = match read_request(stream, patience)? {
-            Some(path) => self.page(&path),
-            None => ("400 Bad Request", PLAIN, "not an HTTP request\n".to_owned()),
+    fn served(&self) -> MutexGuard<'_, Vec<(IpAddr, Arc<TcpStream>)>> {
+        self.served.lock().expect("no holder of the lock panics")
+    }
+
+    fn answer(&self, stream: &TcpStream) -> io::Result<()> {
+        let mut stream =
+            Timed { stream, end: uring::now() + 2 * METRICS_PATIENCE, last_read: uring::now() + METRICS_PATIENCE };
+        let Some(tls) = self.config.security.metrics.as_ref().and_then(|guard| guard.tls.as_ref()) else {
+            return self.talk(&mut stream);
+        };
+        let mut session = ServerConnection::new(tls.config()).map_err(io::Error::other)?;
+        self.talk(&mut rustls::Stream::new(&mut session, &mut stream))?;
+        session.send_close_notify();
+        session.complete_io(&mut stream).map(drop)
+    }
+
+    fn talk(&self, stream: &mut (impl Read + Write)) -> io::Result<()> {
+        let mut challenge = String::new();
+        let (status, kind, body) = match (read_request(stream)?, &self.config.security.metrics) {
+            (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
+                challenge = format!("WWW-Authenticate: {} realm=\"corelog\"\r\n", guard.scheme());
+                ("401 Unauthorized", PLAIN, "see --metrics-auth\n".to_owned())
+            }
+            (Some(request), _) => self.page(&request.path),
+            (None, _) => ("400 Bad Request", PLAIN, "not an HTTP request\n".to_owned()),
         };
         let head = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+            "HTTP/1.1 {status}\r\n{challenge}Content-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
             body.len()
         );
-        stream.set_write_timeout(Some(patience))?;
         stream.write_all(head.as_bytes())?;
         stream.write_all(body.as_bytes())
     }
@@ -165,21 +192,53 @@ fn since(core: &CoreStats, now: Instant) -> Duration {
     now.since(Instant(core.heartbeat_ns.get()))
 }
 
-/// The path that is asked for, without its query; `None` if what comes is no GET of a bearable size.
-fn read_request(stream: &mut TcpStream, patience: Duration) -> io::Result<Option<String>> {
+/// A connection that ends in time, however slowly its bytes come and go.
+struct Timed<'s> {
+    stream: &'s TcpStream,
+    last_read: Instant,
+    end: Instant,
+}
+
+fn left_until(deadline: Instant) -> io::Result<Option<Duration>> {
+    Some(deadline.since(uring::now())).filter(|left| !left.is_zero()).map(Some).ok_or(io::ErrorKind::TimedOut.into())
+}
+
+impl Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.set_read_timeout(left_until(self.last_read)?)?;
+        self.stream.read(buffer)
+    }
+}
+
+impl Write for Timed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.set_write_timeout(left_until(self.end)?)?;
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// What is asked for.
+#[derive(Debug, PartialEq, Eq)]
+struct Get {
+    /// Without its query.
+    path: String,
+    /// Empty if there is no such header.
+    authorization: String,
+}
+
+/// `None` if what comes is no GET of a bearable size.
+fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
     let mut bytes = Vec::with_capacity(1 << 10);
-    let end = uring::now() + patience;
     loop {
-        let left = end.since(uring::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        stream.set_read_timeout(Some(left))?;
         let mut piece = [0; 1 << 10];
         let read = stream.read(&mut piece)?;
         bytes.extend_from_slice(&piece[..read]);
         match parse(&bytes) {
-            Parsed::Get(path) => return Ok(Some(path)),
+            Parsed::Get(get) => return Ok(Some(get)),
             Parsed::Partial if read > 0 && bytes.len() < METRICS_REQUEST_BYTES => {}
             Parsed::Partial | Parsed::Other => return Ok(None),
         }
@@ -189,7 +248,7 @@ fn read_request(stream: &mut TcpStream, patience: Duration) -> io::Result<Option
 /// What the beginning of a request says.
 #[derive(Debug, PartialEq, Eq)]
 enum Parsed {
-    Get(String),
+    Get(Get),
     Partial,
     Other,
 }
@@ -200,7 +259,11 @@ fn parse(bytes: &[u8]) -> Parsed {
     match request.parse(bytes) {
         Ok(httparse::Status::Partial) => Parsed::Partial,
         Ok(httparse::Status::Complete(_)) => match (request.method, request.path) {
-            (Some("GET"), Some(path)) => Parsed::Get(path.split('?').next().unwrap_or_default().to_owned()),
+            (Some("GET"), Some(path)) => {
+                let header = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("authorization"));
+                let authorization = String::from_utf8_lossy(header.map_or(&[], |header| header.value)).into_owned();
+                Parsed::Get(Get { path: path.split('?').next().unwrap_or_default().to_owned(), authorization })
+            }
             _ => Parsed::Other,
         },
         Err(_) => Parsed::Other,
@@ -247,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_get_is_understood_and_nothing_else() {
-        let get = |path: &str| Parsed::Get(path.to_owned());
+        let get = |path: &str| Parsed::Get(Get { path: path.to_owned(), authorization: String::new() });
         assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n"), get("/metrics"));
         assert_eq!(parse(b"GET /live?verbose=1 HTTP/1.0\r\n\r\n"), get("/live"));
         assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost:"), Parsed::Partial);

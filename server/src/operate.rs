@@ -4,6 +4,7 @@
 //! on the disk of a stopped node ([`engine::quorum::rescue`]).
 
 mod admin;
+mod credentials;
 mod status;
 
 use std::io::{self, BufRead};
@@ -16,6 +17,7 @@ use engine::quorum::rescue::{self, Survivor};
 
 use crate::look::on_own_core;
 use admin::{Admin, Quorum, QuorumNode};
+use credentials::Credentials;
 
 /// What to do with a cluster.
 #[derive(Debug, Subcommand)]
@@ -68,6 +70,19 @@ pub struct Bootstrap {
     /// Brokers of the cluster; the first that answers is asked
     #[arg(long, short, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
     bootstrap_server: Vec<String>,
+    /// A Kafka client's properties, for TLS with PEM and for SASL by PLAIN or SCRAM
+    #[arg(long, value_name = "FILE")]
+    command_config: Option<PathBuf>,
+}
+
+impl Bootstrap {
+    fn credentials(&self) -> Result<Credentials, String> {
+        self.command_config.as_deref().map_or(Ok(Credentials::default()), Credentials::read)
+    }
+
+    fn connect(&self) -> Result<Admin, String> {
+        Admin::connect(&self.bootstrap_server, &self.credentials()?)
+    }
 }
 
 /// A node of a cluster that runs.
@@ -93,7 +108,7 @@ pub struct Stopped {
 /// A sentence that says why not.
 pub fn cluster(command: OfCluster) -> Result<(), String> {
     match command {
-        OfCluster::Status { bootstrap, json } => status::show(&bootstrap.bootstrap_server, json),
+        OfCluster::Status { bootstrap, json } => status::show(&bootstrap, json),
         OfCluster::AddController { node, address } => add_controller(&node, address.as_deref()),
         OfCluster::RemoveController(node) => remove_controller(&node),
         OfCluster::ReplaceDisk(node) => replace_disk(&node),
@@ -123,7 +138,7 @@ pub fn metadata(OfMetadata::ForceStandalone { node, confirm }: OfMetadata) -> Re
 }
 
 fn add_controller(node: &Node, address: Option<&str>) -> Result<(), String> {
-    let (mut admin, id) = (Admin::connect(&node.bootstrap.bootstrap_server)?, node.id);
+    let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
     if quorum.voter(id).is_some() {
         return Err(format!("Node {id} has a vote already; if it has a new disk, see `corelog cluster replace-disk`"));
@@ -135,7 +150,7 @@ fn add_controller(node: &Node, address: Option<&str>) -> Result<(), String> {
 }
 
 fn remove_controller(node: &Node) -> Result<(), String> {
-    let mut admin = Admin::connect(&node.bootstrap.bootstrap_server)?;
+    let mut admin = node.bootstrap.connect()?;
     let quorum = admin.quorum()?;
     admin.remove_voter(dispensable(&quorum, node.id)?)?;
     tell_voters(&mut admin)
@@ -143,7 +158,7 @@ fn remove_controller(node: &Node) -> Result<(), String> {
 
 /// The old vote goes first: it is never heard again, and would count against a majority.
 fn replace_disk(node: &Node) -> Result<(), String> {
-    let (mut admin, id) = (Admin::connect(&node.bootstrap.bootstrap_server)?, node.id);
+    let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
     let old = dispensable(&quorum, id)?;
     if old.is_heard {

@@ -258,8 +258,8 @@ impl QuotaManager {
     }
 
     fn bound(&self, client: &Client, client_id: &str, kind: Kind) -> Option<Bound> {
-        let found = quotas::in_force(&self.core.image().quotas, &client.user, client_id, kind.key())?;
-        let user = found.per_user.then(|| client.user.clone());
+        let found = quotas::in_force(&self.core.image().quotas, client.user(), client_id, kind.key())?;
+        let user = found.per_user.then(|| client.user().to_owned());
         let client_id = found.per_client.then(|| holder(client_id));
         Some(Bound { account: (kind, user, client_id), bound: found.bound })
     }

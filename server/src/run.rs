@@ -14,9 +14,9 @@ use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::node::{Core, Message};
 use futures_lite::future;
 
-use crate::broker::{Broker, BrokerConfig, LISTENER, Shared};
+use crate::broker::{Broker, BrokerConfig, Shared};
 use crate::connection::{self, Connections};
-use crate::{handlers, limits, listener};
+use crate::{handlers, limits, listener, renewal};
 
 /// Why a node does not run, in a sentence that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum Failure {
 
 /// Runs the node's part on the core of `io`; returns when the node has stopped cleanly after SIGTERM or SIGINT,
 /// on core 0 first and on the others soon after. `ready` is called on core 0 with the cluster's id and the
-/// address listened on, if any, once clients can connect.
+/// addresses of the listeners, once clients can connect.
 ///
 /// # Errors
 /// The sentence that says why the node cannot start or go on. The process must then leave.
@@ -51,7 +51,7 @@ pub async fn run_core(
     io: Io,
     mailbox: Mailbox<Message>,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, Option<SocketAddr>),
+    ready: impl FnOnce(&str, &[SocketAddr]),
 ) -> Result<(), Failure> {
     // A node of a cluster may wait for the others for ever. A start can be cut off at any point.
     let called_off = async {
@@ -84,7 +84,7 @@ pub async fn start_core(io: Io, mailbox: Mailbox<Message>, config: &BrokerConfig
 pub async fn run_started(
     core: Core,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, Option<SocketAddr>),
+    ready: impl FnOnce(&str, &[SocketAddr]),
 ) -> Result<(), Failure> {
     let work = async {
         match core.io().core() {
@@ -103,7 +103,7 @@ async fn serve(
     first: bool,
     core: Core,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, Option<SocketAddr>),
+    ready: impl FnOnce(&str, &[SocketAddr]),
 ) -> Result<(), Failure> {
     let shared = &config.shared;
     let broker = Broker::new(core, config.clone());
@@ -111,6 +111,7 @@ async fn serve(
     broker.io().spawn(Class::Foreground, connection::janitor(broker.clone(), connections.clone()));
     broker.io().spawn(Class::Foreground, connection::make_room(broker.clone(), connections.clone()));
     broker.io().spawn(Class::Foreground, take_connections(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, broker.lobby.clone().keep());
     broker.io().spawn(Class::Foreground, publish(broker.clone(), connections.clone()));
     if config.node.cluster.is_some() && config.node.is_broker() {
         broker.io().spawn(Class::Background, handlers::producer_ids::keep_ids_at_hand(broker.clone()));
@@ -121,29 +122,21 @@ async fn serve(
         wait_for(&broker.core, &shared.stopped).await;
         return Ok(());
     }
-    let addresses = [
-        (Some(config.listen).filter(|_| config.node.is_broker()), EndpointType::Broker),
-        (config.controller_listen, EndpointType::Controller),
-    ];
-    let mut listeners = Vec::new();
-    for (address, endpoint_type) in addresses {
-        if let Some(address) = address {
-            listeners.push((
-                listener::listen(&broker, address, endpoint_type).await.map_err(Failure::Listen)?,
-                endpoint_type,
-            ));
-        }
+    let mut sockets = Vec::new();
+    for listener in &config.security.listeners {
+        sockets.push(listener::listen(&broker, &listener.config).await.map_err(Failure::Listen)?);
     }
-    let address = listeners.first().map(|(listener, _)| listener.local_address());
+    let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.local_address()).collect();
     let serve = async {
-        if let Some(address) = address.filter(|_| config.node.is_broker()) {
-            register(&broker, address.port()).await?;
+        renewal::start(&broker).await.map_err(Failure::Listen)?;
+        if config.node.is_broker() {
+            register(&broker, &addresses).await?;
         }
-        for (listener, endpoint_type) in listeners {
-            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), listener, endpoint_type));
+        for (place, socket) in sockets.into_iter().enumerate() {
+            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, place));
         }
         shared.listening.store(true, Ordering::Relaxed);
-        ready(&broker.image().cluster_id, address);
+        ready(&broker.image().cluster_id, &addresses);
         future::pending::<Result<(), Failure>>().await
     };
     let terminated = async {
@@ -167,12 +160,15 @@ async fn serve(
 }
 
 /// Has the metadata name this broker, and where clients reach it.
-async fn register(broker: &Broker, listened_on: u16) -> Result<(), Failure> {
-    let config = &broker.config;
-    let port = if config.advertised_port == 0 { listened_on } else { config.advertised_port };
-    let endpoint = Endpoint { listener: LISTENER.to_owned(), host: config.advertised_host.clone(), port };
+async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Failure> {
+    let listeners = broker.config.security.listeners.iter().map(|listener| &listener.config).zip(listened_on);
+    let endpoints =
+        listeners.filter(|(config, _)| config.endpoint_type == EndpointType::Broker).map(|(config, address)| {
+            let port = if config.advertised.port == 0 { address.port() } else { config.advertised.port };
+            Endpoint { port, ..config.advertised.clone() }
+        });
     let rack = broker.image().broker_values(broker.settings()).text("broker.rack").map(str::to_owned);
-    match broker.core.register(vec![endpoint], rack).await {
+    match broker.core.register(endpoints.collect(), rack).await {
         Some(Ok(())) => Ok(()),
         Some(Err(refusal)) => {
             Err(Failure::Register(refusal.message.unwrap_or_else(|| refusal.error.name().to_owned())))

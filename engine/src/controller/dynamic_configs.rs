@@ -93,6 +93,7 @@ pub(super) fn update(name: &str) -> Update {
     };
     match broker_configs::find(name) {
         Some(_) if OF_LISTENERS.contains(&name) => Update::Dynamic,
+        Some(def) if def.update == Update::Fixed && name.starts_with("sasl.") => Update::Fixed,
         None if !is_custom(name) => Update::Fixed,
         _ => Update::PerBroker,
     }
@@ -111,6 +112,7 @@ fn is_custom(name: &str) -> bool {
 /// The sentence for the client.
 pub(super) fn check_change(now: &BrokerValues<'_>, then: &BrokerValues<'_>) -> Result<(), String> {
     broker_configs::check_retention(then)?;
+    broker_configs::check_addresses(then)?;
     for name in THREADS {
         let (now, then) = (now.number(name), then.number(name));
         let why = match then {

@@ -20,6 +20,7 @@ pub mod request;
 pub mod scram;
 mod seats;
 pub mod sessions;
+mod tokens;
 pub mod topics;
 pub mod voters;
 
@@ -42,7 +43,7 @@ pub(crate) struct Context<'a> {
     settings: &'a Settings,
     /// Ids of the brokers, sorted.
     brokers: Vec<i32>,
-    most_partitions: usize,
+    most: Bounds,
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
     /// Requests of a million items let the core's other tasks run between.
@@ -183,6 +184,16 @@ impl Controller {
             ControllerRequest::AlterUserScramCredentials(alterations) => {
                 ControllerReply::AlterUserScramCredentials(scram::alter(&mut context, alterations).await)
             }
+            ControllerRequest::BeginScram { secret, first } => {
+                ControllerReply::Done(scram::begin(&mut context, secret, first).await)
+            }
+            ControllerRequest::CreateDelegationToken(id, token) => {
+                ControllerReply::Done(tokens::create(&mut context, id, token).await)
+            }
+            ControllerRequest::EndDelegationToken { id, expiry_ms, now_ms } => {
+                let record = tokens::end(&context.image.tokens, id, *expiry_ms, *now_ms);
+                ControllerReply::Done(record.map(|record| context.records.push(record)))
+            }
             ControllerRequest::UpdateFeatures { updates, validate_only } => {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
@@ -242,7 +253,7 @@ impl Controller {
     fn context<'a>(&'a self, random: &'a mut dyn FnMut() -> u64, pace: &'a Pace) -> Context<'a> {
         let (image, settings) = (&self.image, &self.settings);
         let brokers = image.brokers.keys().copied().collect();
-        Context { image, settings, brokers, most_partitions: self.most.partitions, random, records: Vec::new(), pace }
+        Context { image, settings, brokers, most: self.most, random, records: Vec::new(), pace }
     }
 }
 

@@ -17,6 +17,8 @@ use crate::log::PartitionId;
 use crate::metadata::acls::{AclBinding, AclFilter};
 use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::partitions::IsrChange;
+use crate::metadata::scram::Secret;
+use crate::metadata::tokens::DelegationToken;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// A config's name and value; a value must be there, but a message may lack it.
@@ -111,6 +113,24 @@ pub enum ControllerRequest {
     },
     /// Change SCRAM credentials.
     AlterUserScramCredentials(Vec<ScramAlteration>),
+    /// Give the cluster what SCRAM needs, as far as it lacks that.
+    BeginScram {
+        /// See [`crate::metadata::image::MetadataImage::scram_secret`].
+        secret: Secret,
+        /// Credentials, if there are none at all.
+        first: Vec<ScramAlteration>,
+    },
+    /// Make a delegation token with that id.
+    CreateDelegationToken(String, Box<DelegationToken>),
+    /// Move the end of a delegation token.
+    EndDelegationToken {
+        /// Its id.
+        id: String,
+        /// Its new end; one that has come removes it.
+        expiry_ms: i64,
+        /// The time.
+        now_ms: i64,
+    },
     /// Finalise levels of features, all or none.
     UpdateFeatures {
         /// The features and their new levels.
@@ -362,6 +382,9 @@ impl ControllerRequest {
             ControllerRequest::Reassign { wishes, .. } => ControllerReply::Partitions(vec![refuse(); wishes.len()]),
             ControllerRequest::Rebalance
             | ControllerRequest::Tend
+            | ControllerRequest::BeginScram { .. }
+            | ControllerRequest::CreateDelegationToken(..)
+            | ControllerRequest::EndDelegationToken { .. }
             | ControllerRequest::UnregisterBroker(_)
             | ControllerRequest::Introduce(_)
             | ControllerRequest::AddVoter(..)

@@ -7,11 +7,11 @@ use std::fmt;
 
 use super::Context;
 use crate::metadata::records::MetadataRecord;
-use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism};
+use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use crate::protocol::{ErrorCode, Refusal};
 
 /// Fewest rounds of hashing that are accepted; most are [`MAX_ITERATIONS`].
-pub(crate) const MIN_ITERATIONS: i32 = 4096;
+pub const MIN_ITERATIONS: i32 = 4096;
 /// Most rounds of hashing that are accepted.
 pub(crate) const MAX_ITERATIONS: i32 = 16_384;
 /// The longest salt and salted password that are taken, in bytes.
@@ -66,6 +66,21 @@ pub(super) async fn alter(
         results.push((user.to_owned(), records.map(|records| context.records.extend(records))));
     }
     results
+}
+
+/// See [`super::ControllerRequest::BeginScram`].
+pub(super) async fn begin(
+    context: &mut Context<'_>,
+    secret: &Secret,
+    first: &[ScramAlteration],
+) -> Result<(), Refusal> {
+    if context.image.scram_secret.0.is_empty() {
+        context.records.push(MetadataRecord::ScramSecret(secret.clone()));
+    }
+    if !context.image.scram.is_empty() {
+        return Ok(());
+    }
+    alter(context, first).await.into_iter().try_for_each(|(_, result)| result)
 }
 
 fn records(

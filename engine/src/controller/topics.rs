@@ -19,7 +19,7 @@ use crate::metadata::{MetadataRecord, is_internal, random_id};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
 /// The longest topic name (`Topic.java`): directories are named after topics.
-pub(crate) const MAX_NAME_BYTES: usize = 249;
+pub const MAX_NAME_BYTES: usize = 249;
 /// Most partitions that one request makes (`ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
 /// What it costs to describe a topic's configs (see [`crate::io::Pace`]).
@@ -57,7 +57,7 @@ struct Room {
 
 impl Room {
     fn new(context: &Context<'_>) -> Room {
-        let in_memory = context.most_partitions.saturating_sub(context.image.partition_count);
+        let in_memory = context.most.partitions.saturating_sub(context.image.partition_count);
         let of = match context.image.voters.is_empty() {
             true => "The broker".to_owned(),
             false => format!("The active controller, node {},", context.settings.node_id),

@@ -296,7 +296,7 @@ async fn dump_metadata(io: &Io, path: &Path, show: Show<'_>) -> io::Result<()> {
         let records = MetadataRecord::decode_all(records).map_err(invalid)?;
         show(Line::new().with("index", index).with("term", term).with("count", records.len() as u32));
         for record in records {
-            show(Line::part().with("record", format!("{record:?}")));
+            show(Line::part().with("record", record.shown()));
         }
     }
     Ok(())

@@ -14,16 +14,19 @@ pub mod mailbox;
 mod pace;
 mod ring;
 pub mod sim;
+mod tls;
 pub mod uring;
 
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use rustls::pki_types::CertificateDer;
 
 use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
@@ -271,7 +274,7 @@ impl Io {
 
     /// Connects to `address`.
     pub async fn connect(&self, address: SocketAddr) -> io::Result<Stream> {
-        Ok(Stream(match &self.0 {
+        Ok(Stream::plain(match &self.0 {
             Backend::Uring(io) => StreamBackend::Uring(io.connect(address).await?),
             Backend::Sim(io) => StreamBackend::Sim(io.connect(address).await?),
         }))
@@ -294,11 +297,23 @@ impl Io {
     /// # Panics
     /// If it comes from another backend.
     pub fn adopt(&self, stream: DetachedStream) -> Stream {
-        Stream(match (&self.0, stream.0) {
+        let socket = Socket(match (&self.0, stream.0) {
             (Backend::Uring(io), DetachedBackend::Uring(stream)) => StreamBackend::Uring(io.adopt(stream)),
             (Backend::Sim(io), DetachedBackend::Sim(stream)) => StreamBackend::Sim(io.adopt(stream)),
             _ => unreachable!("a stream is adopted by the backend that made it"),
-        })
+        });
+        Stream { socket, tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))) }
+    }
+
+    /// What `work` gives, which may block: it has a thread of its own, but in simulation. For what is rare, and no part of the log.
+    ///
+    /// # Errors
+    /// If there is no thread to be had.
+    pub async fn beside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        match &self.0 {
+            Backend::Uring(_) => uring::beside(self, work).await,
+            Backend::Sim(_) => Ok(work()),
+        }
     }
 
     /// Puts the message that `letterbox` was given by this core within reach of core `to`.
@@ -517,11 +532,11 @@ impl Listener {
         match &self.0 {
             ListenerBackend::Uring(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((Stream(StreamBackend::Uring(stream)), peer))
+                Ok((Stream::plain(StreamBackend::Uring(stream)), peer))
             }
             ListenerBackend::Sim(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((Stream(StreamBackend::Sim(stream)), peer))
+                Ok((Stream::plain(StreamBackend::Sim(stream)), peer))
             }
         }
     }
@@ -534,7 +549,14 @@ impl Listener {
 
 /// A connection: a byte stream each way. Clones share it; it is closed with the last one.
 #[derive(Clone)]
-pub struct Stream(StreamBackend);
+pub struct Stream {
+    socket: Socket,
+    tls: Option<Rc<tls::Session>>,
+}
+
+/// A connection below TLS.
+#[derive(Clone)]
+struct Socket(StreamBackend);
 
 #[derive(Clone)]
 enum StreamBackend {
@@ -543,7 +565,7 @@ enum StreamBackend {
 }
 
 /// A connection on its way from one core to another.
-pub struct DetachedStream(DetachedBackend);
+pub struct DetachedStream(DetachedBackend, Option<Box<(rustls::Connection, BytesMut)>>);
 
 enum DetachedBackend {
     Uring(uring::DetachedUringStream),
@@ -551,6 +573,38 @@ enum DetachedBackend {
 }
 
 impl Stream {
+    fn plain(backend: StreamBackend) -> Stream {
+        Stream { socket: Socket(backend), tls: None }
+    }
+
+    /// The same connection under TLS. [`Stream::handshake`] comes before any read or write.
+    ///
+    /// # Panics
+    /// If it is under TLS already.
+    pub fn with_tls(self, end: impl Into<rustls::Connection>) -> Stream {
+        assert!(self.tls.is_none(), "a connection has one session");
+        Stream { tls: Some(Rc::new(tls::Session::new(end.into()))), ..self }
+    }
+
+    /// Whether it is under TLS.
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Completes when both ends have agreed on keys; without TLS at once.
+    ///
+    /// # Errors
+    /// `InvalidData` with the error of rustls if they do not, after the peer was told.
+    pub async fn handshake(&self) -> io::Result<()> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        Box::pin(tls.handshake(&self.socket)).await
+    }
+
+    /// The certificates that the peer has shown in the handshake. It has proved the first to be its own.
+    pub fn peer_certificates(&self) -> Vec<CertificateDer<'static>> {
+        self.tls.as_ref().and_then(|tls| tls.with(|tls| tls.peer_certificates().map(<[_]>::to_vec))).unwrap_or_default()
+    }
+
     /// Reads what has arrived into the spare capacity of `buffer`, which it extends; 0 bytes mean that the
     /// peer has closed. The buffer comes back whatever happens.
     ///
@@ -566,6 +620,58 @@ impl Stream {
     /// If the buffer has no spare capacity, or `most` is 0.
     pub async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
         assert!(buffer.capacity() > buffer.len() && most > 0, "a read needs room");
+        match &self.tls {
+            None => self.socket.read_up_to(buffer, most).await,
+            // In a box, or a connection without TLS would have to have the room.
+            Some(tls) => (Box::pin(tls.read(&self.socket, &mut buffer, most)).await, buffer),
+        }
+    }
+
+    /// Writes all of `chunks`, in order.
+    pub async fn write(&self, chunks: Vec<Bytes>) -> io::Result<()> {
+        match &self.tls {
+            None => self.socket.write(chunks).await,
+            Some(tls) => Box::pin(tls.write(&self.socket, chunks)).await,
+        }
+    }
+
+    /// Tells the peer that nothing more is written, if there is TLS, which has a word for that.
+    pub async fn say_goodbye(&self) -> io::Result<()> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        Box::pin(tls.say_goodbye(&self.socket)).await
+    }
+
+    /// Ends both directions; reads and writes under way complete.
+    pub fn shutdown(&self) {
+        let socket = &self.socket;
+        backend!(socket, StreamBackend, stream => stream.shutdown())
+    }
+
+    /// Whether the peer has ended its side or is gone, also while what it sent before is unread. Costs a system call.
+    pub fn peer_has_ended(&self) -> bool {
+        let socket = &self.socket;
+        backend!(socket, StreamBackend, stream => stream.peer_has_ended())
+    }
+
+    /// How many bytes have come that nobody has read; under TLS no fewer.
+    pub fn unread_bytes(&self) -> usize {
+        let (socket, of_session) = (&self.socket, self.tls.as_ref().map_or(0, |tls| tls.unread_bytes()));
+        backend!(socket, StreamBackend, stream => stream.unread_bytes()) + of_session
+    }
+
+    /// Gives the connection up to another core; `None` if clones of it are still in use.
+    pub fn detach(self) -> Option<DetachedStream> {
+        let socket = match self.socket.0 {
+            StreamBackend::Uring(stream) => DetachedBackend::Uring(stream.detach()?),
+            StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
+        };
+        let session = self.tls.map(|tls| Rc::into_inner(tls).expect("who has the session has the socket"));
+        Some(DetachedStream(socket, session.map(|session| Box::new(session.into_parts()))))
+    }
+}
+
+impl Socket {
+    async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
         loop {
             let result;
             (result, buffer) = backend!(self, StreamBackend, stream => stream.read_once(buffer, most).await);
@@ -576,8 +682,7 @@ impl Stream {
         }
     }
 
-    /// Writes all of `chunks`, in order.
-    pub async fn write(&self, mut chunks: Vec<Bytes>) -> io::Result<()> {
+    async fn write(&self, mut chunks: Vec<Bytes>) -> io::Result<()> {
         chunks.retain(|chunk| !chunk.is_empty());
         while !chunks.is_empty() {
             let result;
@@ -590,29 +695,6 @@ impl Stream {
             }
         }
         Ok(())
-    }
-
-    /// Ends both directions; reads and writes under way complete.
-    pub fn shutdown(&self) {
-        backend!(self, StreamBackend, stream => stream.shutdown())
-    }
-
-    /// Whether the peer has ended its side or is gone, also while what it sent before is unread. Costs a system call.
-    pub fn peer_has_ended(&self) -> bool {
-        backend!(self, StreamBackend, stream => stream.peer_has_ended())
-    }
-
-    /// How many bytes have come that nobody has read.
-    pub fn unread_bytes(&self) -> usize {
-        backend!(self, StreamBackend, stream => stream.unread_bytes())
-    }
-
-    /// Gives the connection up to another core; `None` if clones of it are still in use.
-    pub fn detach(self) -> Option<DetachedStream> {
-        Some(DetachedStream(match self.0 {
-            StreamBackend::Uring(stream) => DetachedBackend::Uring(stream.detach()?),
-            StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
-        }))
     }
 }
 

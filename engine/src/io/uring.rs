@@ -5,9 +5,9 @@
 //! anything is ready the pump runs; when nothing is, the core sleeps in its ring until a completion, a timer or another
 //! core wakes it. This module does not know what the bytes mean.
 
+mod beside;
 mod doorbell;
 mod file;
-mod names;
 mod net;
 mod pump;
 mod start;
@@ -34,8 +34,8 @@ use doorbell::Doorbell;
 use timers::Timers;
 
 pub use super::ring::system::{most_address_space, raise_descriptor_limit};
+pub(super) use beside::{beside, resolve};
 pub use file::UringFile;
-pub(super) use names::resolve;
 pub use net::{DetachedUringStream, UringListener, UringStream};
 pub use start::{CoreSpec, StartError, run, spawn_beside};
 

@@ -12,6 +12,7 @@ use futures_lite::future::or;
 
 use super::field::{Field, fields, variants};
 use super::frame::{self, HEADER_BYTES, Header, Sender};
+use super::trust::{self, Trust};
 use crate::io::local::Bell;
 use crate::io::{Io, Stream};
 
@@ -64,15 +65,17 @@ pub struct Route {
 }
 fields!(Route { from, from_shards, to, to_shards });
 
-/// Connects to `HOST:PORT`, whose name is looked up anew, and says the opening.
+/// Connects to `HOST:PORT`, whose name is looked up anew, and says the opening to who proves to be a node.
 ///
 /// # Errors
 /// `ConnectionRefused` only if every address of that name has refused.
-pub async fn open(io: &Io, address: &str, own: Sender, opening: Opening) -> io::Result<Stream> {
+pub async fn open(io: &Io, trust: &Trust, address: &str, own: Sender, opening: Opening) -> io::Result<Stream> {
     let mut errors = Vec::new();
     for address in within(io, SILENCE, io.resolve(address)).await? {
         match within(io, CONNECT_PATIENCE, io.connect(address)).await {
             Ok(stream) => {
+                let stream = trust.as_client(stream)?;
+                within(io, SILENCE, trust::meet(&stream)).await?;
                 return within(io, SILENCE, stream.write(frame::encode(&own, &opening))).await.map(|()| stream);
             }
             Err(error) => errors.push(error),

@@ -7,3 +7,4 @@ pub mod connection;
 pub mod field;
 pub mod frame;
 pub mod peers;
+pub mod trust;

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use super::connection::{
 };
 use super::field::Field;
 use super::frame::Sender;
+use super::trust::{self, Trust};
 use crate::io::{Class, Instant, Io, Listener, Stream};
 
 /// What comes for a connection while so much waits for it is dropped.
@@ -29,7 +30,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Between two looks whether a stranger has gone.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
-/// Between two warnings of a node of another cluster.
+/// Between two warnings of a node of another cluster, or of one that is not believed.
 const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
 /// What the connections bring.
@@ -48,6 +49,7 @@ pub type AddressBook = BTreeMap<i32, Vec<String>>;
 /// See the module.
 pub struct Peers<M> {
     io: Io,
+    trust: Trust,
     own: Cell<Sender>,
     book: RefCell<BTreeMap<i32, Rc<Peer>>>,
     /// By the number of their coming.
@@ -66,6 +68,7 @@ struct Peer {
 
 struct Accepted {
     stream: Stream,
+    address: IpAddr,
     /// As its last frame says.
     from: Cell<Option<Sender>>,
     outbox: Outbox,
@@ -76,6 +79,7 @@ impl<M: Field + 'static> Peers<M> {
     /// newest `most_strangers` are read.
     pub fn start(
         io: &Io,
+        trust: Trust,
         own: Sender,
         listener: Listener,
         most_strangers: usize,
@@ -84,6 +88,7 @@ impl<M: Field + 'static> Peers<M> {
         let (book, accepted, next_warning) = Default::default();
         let peers = Rc::new(Peers {
             io: io.clone(),
+            trust,
             own: Cell::new(own),
             book,
             accepted,
@@ -168,7 +173,8 @@ impl<M: Field + 'static> Peers<M> {
             let mut began = self.io.now();
             for address in addresses {
                 let opening = Opening { to: id, channel: Channel::Metadata };
-                let opened = connection::open(&self.io, &address, self.own(), opening).await;
+                let opened = connection::open(&self.io, &self.trust, &address, self.own(), opening).await;
+                self.warn_of_mistrust(&address, &opened);
                 began = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
@@ -193,9 +199,14 @@ impl<M: Field + 'static> Peers<M> {
 
     async fn accept(self: Rc<Self>, listener: Listener, most_strangers: usize) {
         for number in 0.. {
-            match listener.accept().await {
+            match listener.accept().await.and_then(|(stream, from)| Ok((self.trust.as_server(stream)?, from))) {
                 Ok((stream, from)) => {
-                    let accepted = Rc::new(Accepted { stream, from: Cell::new(None), outbox: Outbox::default() });
+                    let accepted = Rc::new(Accepted {
+                        stream,
+                        address: from.ip(),
+                        from: Cell::new(None),
+                        outbox: Outbox::default(),
+                    });
                     self.accepted.borrow_mut().insert(number, accepted.clone());
                     self.keep_newest(None, most_strangers);
                     self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
@@ -216,13 +227,21 @@ impl<M: Field + 'static> Peers<M> {
         accepted.from.get().filter(|from| self.is_of_cluster(*from)).map(|from| from.node_id)
     }
 
+    /// The oldest of the address with most goes first: a flood from elsewhere leaves a node the time for its handshake.
     fn keep_newest(&self, of: Option<i32>, most: usize) {
         let accepted = self.accepted.borrow();
-        accepted.values().rev().filter(|it| self.node_of(it) == of).skip(most).for_each(|it| it.stream.shutdown());
+        let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == of).collect();
+        while kept.len() > most {
+            let held = |place: &usize| kept.iter().filter(|it| it.address == kept[*place].address).count();
+            // A node may have moved: then its newest are meant.
+            let oldest = if of.is_none() { (0..kept.len()).rev().max_by_key(held) } else { None };
+            kept.remove(oldest.unwrap_or(0)).stream.shutdown();
+        }
     }
 
     async fn serve(self: Rc<Self>, number: u64, accepted: Rc<Accepted>, address: SocketAddr) {
         let served = self.serve_opened(&accepted).await;
+        self.warn_of_mistrust(&address, &served);
         self.accepted.borrow_mut().remove(&number);
         let Accepted { stream, .. } = Rc::into_inner(accepted).expect("nobody else has it any more");
         match served {
@@ -237,6 +256,7 @@ impl<M: Field + 'static> Peers<M> {
     /// Until the connection ends, or turns out to be a shard's.
     async fn serve_opened(&self, accepted: &Accepted) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
+        connection::within(io, SILENCE, trust::meet(stream)).await?;
         let opening = connection::read(io, stream, |from| self.most_bytes(from).map(|_| BLANK_FRAME_BYTES));
         let (from, Opening { to, channel }, _) = connection::within(io, SILENCE, opening).await?;
         match channel {
@@ -266,14 +286,31 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
+    fn warn_of_mistrust<T>(&self, peer: &dyn std::fmt::Display, met: &io::Result<T>) {
+        if let Some(error) =
+            met.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
+        {
+            tracing::warn!(
+                "{peer} and this node do not take each other for nodes ({error}): all need the same --cluster-secret, or certificates of the same --tls-ca"
+            );
+        }
+    }
+
+    fn may_warn(&self) -> bool {
+        let may = self.io.now() >= self.next_warning.get();
+        if may {
+            self.next_warning.set(self.io.now() + WARNING_PAUSE);
+        }
+        may
+    }
+
     fn is_of_cluster(&self, sender: Sender) -> bool {
         sender.cluster_id == self.own().cluster_id && !sender.cluster_id.is_zero()
     }
 
     fn most_bytes(&self, from: Sender) -> Option<usize> {
         let is_one_blank = from.cluster_id.is_zero() || self.own().cluster_id.is_zero();
-        if !is_one_blank && !self.is_of_cluster(from) && self.io.now() >= self.next_warning.get() {
-            self.next_warning.set(self.io.now() + WARNING_PAUSE);
+        if !is_one_blank && !self.is_of_cluster(from) && self.may_warn() {
             let (node, of_node, own) = (from.node_id, from.cluster_id, self.own().cluster_id);
             tracing::warn!(
                 "node {node} is of cluster {of_node}, and this one of {own}: one of the two has a wrong data directory, or a wrong address in --controllers"

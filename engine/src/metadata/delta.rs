@@ -67,6 +67,8 @@ impl MetadataDelta {
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }
             | MetadataRecord::ScramCredential { .. }
+            | MetadataRecord::ScramSecret(_)
+            | MetadataRecord::DelegationToken { .. }
             | MetadataRecord::Feature { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }

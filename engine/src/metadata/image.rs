@@ -18,7 +18,8 @@ use super::configs::topic_configs;
 use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
-use super::scram::{Credentials, ScramCredential, ScramMechanism};
+use super::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
+use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
 use crate::protocol::Uuid;
 
@@ -65,6 +66,10 @@ pub struct MetadataImage {
     pub quotas: Quotas,
     /// Users' SCRAM credentials.
     pub scram: Credentials,
+    /// From which the salts of users that there are not are made; empty until a broker serves SCRAM.
+    pub scram_secret: Secret,
+    /// Delegation tokens, also some that have expired.
+    pub tokens: Tokens,
     /// Levels of features that were finalised by request; [`super::features::level`] knows the others.
     pub features: BTreeMap<String, i16>,
     /// Configs of groups and of subscriptions to metrics, by kind and name.
@@ -93,6 +98,8 @@ impl Default for MetadataImage {
             acls: Acls::default(),
             quotas: Quotas::default(),
             scram: Credentials::default(),
+            scram_secret: Secret::default(),
+            tokens: Tokens::default(),
             features: BTreeMap::new(),
             resource_configs: Map::default(),
             setting_bytes: 0,
@@ -235,7 +242,9 @@ impl MetadataImage {
                 let is_set = self.scram.get(user).is_some_and(|credentials| credentials.contains_key(mechanism));
                 if is_set { SETTING_BYTES + user.len() } else { 0 }
             }
+            MetadataRecord::DelegationToken { id, .. } => self.tokens.get(id).map_or(0, DelegationToken::bytes),
             MetadataRecord::Acl { .. }
+            | MetadataRecord::ScramSecret(_)
             | MetadataRecord::Cluster { .. }
             | MetadataRecord::Topic { .. }
             | MetadataRecord::Partition { .. }
@@ -300,6 +309,11 @@ impl MetadataImage {
             MetadataRecord::ScramCredential { user, mechanism, credential } => {
                 self.set_credential(user, *mechanism, credential.as_ref());
             }
+            MetadataRecord::ScramSecret(secret) => self.scram_secret = secret.clone(),
+            MetadataRecord::DelegationToken { id, token: Some(token) } => {
+                self.tokens.insert_mut(id.clone(), (**token).clone())
+            }
+            MetadataRecord::DelegationToken { id, token: None } => drop(self.tokens.remove_mut(id)),
             MetadataRecord::Feature { name, level } => {
                 self.features.insert(name.clone(), *level);
             }
@@ -342,6 +356,8 @@ impl MetadataImage {
             acls,
             quotas,
             scram,
+            scram_secret,
+            tokens,
             features,
             resource_configs,
             setting_bytes: _,
@@ -379,6 +395,13 @@ impl MetadataImage {
             };
             records.extend(credentials.iter().map(credential));
         }
+        records.extend((!scram_secret.0.is_empty()).then(|| MetadataRecord::ScramSecret(scram_secret.clone())));
+        records.extend(
+            tokens.iter().map(|(id, token)| MetadataRecord::DelegationToken {
+                id: id.clone(),
+                token: Some(token.clone().into()),
+            }),
+        );
         let feature = |(name, level): (&String, &i16)| MetadataRecord::Feature { name: name.clone(), level: *level };
         records.extend(features.iter().map(feature));
         for ((kind, resource), values) in resource_configs {

@@ -12,7 +12,8 @@ pub mod image;
 pub mod partitions;
 pub mod quotas;
 pub mod records;
-pub(crate) mod scram;
+pub mod scram;
+pub mod tokens;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

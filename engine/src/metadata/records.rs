@@ -10,10 +10,12 @@ use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
 use super::brokers::{Broker, Endpoint, Fence, Profile, Standing, Voter};
+use super::configs::broker_configs::{is_known, is_secret};
 use super::configs::resource_configs::ResourceKind;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
-use super::scram::{ScramCredential, ScramMechanism};
+use super::scram::{ScramCredential, ScramMechanism, Secret};
+use super::tokens::DelegationToken;
 use crate::protocol::Uuid;
 
 /// A change of the image.
@@ -92,6 +94,15 @@ pub enum MetadataRecord {
         mechanism: ScramMechanism,
         /// The credential.
         credential: Option<ScramCredential>,
+    },
+    /// The cluster got the secret from which the salts of users that there are not are made.
+    ScramSecret(Secret),
+    /// A delegation token was made, renewed or (`None`) removed.
+    DelegationToken {
+        /// Its id.
+        id: String,
+        /// All of it.
+        token: Option<Box<DelegationToken>>,
     },
     /// A feature's level was finalised.
     Feature {
@@ -205,6 +216,8 @@ kinds! {
     UnregisterBroker = 22,
     Voter = 23,
     Profile = 24,
+    ScramSecret = 25,
+    DelegationToken = 26,
 }
 
 impl Kind {
@@ -216,6 +229,17 @@ impl Kind {
 const HEADER_BYTES: usize = 7;
 
 impl MetadataRecord {
+    /// As people are shown it: without the value of a config that is a secret, or may be one.
+    pub fn shown(&self) -> String {
+        match self {
+            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if is_secret(name) || !is_known(name) => {
+                let value = Some("[hidden]".to_owned());
+                format!("{:?}", MetadataRecord::BrokerConfig { broker: *broker, name: name.clone(), value })
+            }
+            other => format!("{other:?}"),
+        }
+    }
+
     /// Appends the record's bytes.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
@@ -263,6 +287,8 @@ impl MetadataRecord {
             MetadataRecord::Acl { .. } => Kind::Acl,
             MetadataRecord::ClientQuota { .. } => Kind::ClientQuota,
             MetadataRecord::ScramCredential { .. } => Kind::ScramCredential,
+            MetadataRecord::ScramSecret(_) => Kind::ScramSecret,
+            MetadataRecord::DelegationToken { .. } => Kind::DelegationToken,
             MetadataRecord::Feature { .. } => Kind::Feature,
             MetadataRecord::ResourceConfig { .. } => Kind::ResourceConfig,
         }
@@ -342,12 +368,13 @@ impl MetadataRecord {
                 put_text(out, user);
                 out.put_i8(mechanism.code());
                 out.put_u8(credential.is_some().into());
-                if let Some(credential) = credential {
-                    put_bytes(out, &credential.salt);
-                    put_bytes(out, &credential.stored_key);
-                    put_bytes(out, &credential.server_key);
-                    out.put_i32(credential.iterations);
-                }
+                credential.iter().for_each(|credential| put_credential(out, credential));
+            }
+            MetadataRecord::ScramSecret(secret) => put_bytes(out, &secret.0),
+            MetadataRecord::DelegationToken { id, token } => {
+                put_text(out, id);
+                out.put_u8(token.is_some().into());
+                token.iter().for_each(|token| put_token(out, token));
             }
             MetadataRecord::Feature { name, level } => {
                 put_text(out, name);
@@ -441,6 +468,8 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::Acl => decode_acl,
         Kind::ClientQuota => decode_client_quota,
         Kind::ScramCredential => decode_scram_credential,
+        Kind::ScramSecret => decode_scram_secret,
+        Kind::DelegationToken => decode_delegation_token,
         Kind::Feature => decode_feature,
         Kind::ResourceConfig => decode_resource_config,
         Kind::RegisterBroker => decode_register_broker,
@@ -518,14 +547,18 @@ fn decode_scram_credential(body: &mut Bytes) -> Option<MetadataRecord> {
         mechanism: ScramMechanism::from_code(body.try_get_i8().ok()?)?,
         credential: match body.try_get_u8().ok()? {
             0 => None,
-            _ => Some(ScramCredential {
-                salt: get_bytes(body)?,
-                stored_key: get_bytes(body)?,
-                server_key: get_bytes(body)?,
-                iterations: body.try_get_i32().ok()?,
-            }),
+            _ => Some(get_credential(body)?),
         },
     })
+}
+
+fn decode_scram_secret(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::ScramSecret(Secret(get_bytes(body)?)))
+}
+
+fn decode_delegation_token(body: &mut Bytes) -> Option<MetadataRecord> {
+    let (id, is_set) = (get_text(body)?, body.try_get_u8().ok()? != 0);
+    Some(MetadataRecord::DelegationToken { id, token: if is_set { Some(get_token(body)?.into()) } else { None } })
 }
 
 fn decode_feature(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -570,6 +603,41 @@ fn decode_profile(body: &mut Bytes) -> Option<MetadataRecord> {
     let feature = |body: &mut Bytes| Some((get_text(body)?, body.try_get_i16().ok()?..=body.try_get_i16().ok()?));
     let features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<_>>()?;
     Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint, age } })
+}
+
+fn put_credential(out: &mut BytesMut, credential: &ScramCredential) {
+    let ScramCredential { salt, stored_key, server_key, iterations } = credential;
+    [salt, stored_key, server_key].into_iter().for_each(|bytes| put_bytes(out, bytes));
+    out.put_i32(*iterations);
+}
+
+fn get_credential(body: &mut Bytes) -> Option<ScramCredential> {
+    let (salt, stored_key, server_key) = (get_bytes(body)?, get_bytes(body)?, get_bytes(body)?);
+    Some(ScramCredential { salt, stored_key, server_key, iterations: body.try_get_i32().ok()? })
+}
+
+fn put_token(out: &mut BytesMut, token: &DelegationToken) {
+    let DelegationToken { owner, requester, renewers, issue_ms, expiry_ms, max_ms, digest, credentials } = token;
+    put_text(out, owner);
+    put_text(out, requester);
+    out.put_u32(u32::try_from(renewers.len()).expect("a request names fewer"));
+    renewers.iter().for_each(|renewer| put_text(out, renewer));
+    [issue_ms, expiry_ms, max_ms].into_iter().for_each(|ms| out.put_i64(*ms));
+    put_bytes(out, digest);
+    credentials.iter().for_each(|credential| put_credential(out, credential));
+}
+
+fn get_token(body: &mut Bytes) -> Option<DelegationToken> {
+    Some(DelegationToken {
+        owner: get_text(body)?,
+        requester: get_text(body)?,
+        renewers: (0..body.try_get_u32().ok()?).map(|_| get_text(body)).collect::<Option<_>>()?,
+        issue_ms: body.try_get_i64().ok()?,
+        expiry_ms: body.try_get_i64().ok()?,
+        max_ms: body.try_get_i64().ok()?,
+        digest: get_bytes(body)?,
+        credentials: [get_credential(body)?, get_credential(body)?],
+    })
 }
 
 fn put_endpoints(out: &mut BytesMut, endpoints: &[Endpoint]) {
@@ -750,6 +818,9 @@ mod tests {
             quota(None),
             credential(None),
             credential(Some(ScramCredential::new(ScramMechanism::Sha512, b"salt", b"salted", 4096))),
+            MetadataRecord::ScramSecret(Secret(vec![5; 32])),
+            MetadataRecord::DelegationToken { id: "a".to_owned(), token: None },
+            MetadataRecord::DelegationToken { id: "a".to_owned(), token: Some(DelegationToken::ending_at(7).into()) },
             MetadataRecord::Feature { name: "share.version".to_owned(), level: 1 },
             MetadataRecord::ResourceConfig {
                 kind: ResourceKind::Group,

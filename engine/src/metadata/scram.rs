@@ -36,7 +36,8 @@ impl ScramMechanism {
         self as i8
     }
 
-    fn hmac(self, key: &[u8], text: &[u8]) -> Vec<u8> {
+    /// HMAC with its hash.
+    pub fn hmac(self, key: &[u8], text: &[u8]) -> Vec<u8> {
         fn sum<M: Mac + hmac::digest::KeyInit>(key: &[u8], text: &[u8]) -> Vec<u8> {
             let mut mac = <M as Mac>::new_from_slice(key).expect("HMAC takes keys of any length");
             mac.update(text);
@@ -48,7 +49,8 @@ impl ScramMechanism {
         }
     }
 
-    fn hash(self, text: &[u8]) -> Vec<u8> {
+    /// Its hash.
+    pub fn hash(self, text: &[u8]) -> Vec<u8> {
         match self {
             ScramMechanism::Sha256 => Sha256::digest(text).to_vec(),
             ScramMechanism::Sha512 => Sha512::digest(text).to_vec(),
@@ -78,12 +80,7 @@ impl fmt::Debug for ScramCredential {
 
 impl ScramCredential {
     /// What is kept of a salted password.
-    pub(crate) fn new(
-        mechanism: ScramMechanism,
-        salt: &[u8],
-        salted_password: &[u8],
-        iterations: i32,
-    ) -> ScramCredential {
+    pub fn new(mechanism: ScramMechanism, salt: &[u8], salted_password: &[u8], iterations: i32) -> ScramCredential {
         let client_key = mechanism.hmac(salted_password, b"Client Key");
         ScramCredential {
             salt: salt.to_vec(),
@@ -96,6 +93,16 @@ impl ScramCredential {
 
 /// All credentials: by user, then by mechanism.
 pub(crate) type Credentials = Map<String, BTreeMap<ScramMechanism, ScramCredential>>;
+
+/// Bytes that are not to be shown.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Secret(pub Vec<u8>);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("Secret")
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -21,6 +21,7 @@ use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, Pace};
 use crate::limits::most_strangers;
 use crate::link::frame::Sender;
+use crate::link::trust::Trust;
 use crate::log::PartitionId;
 use crate::log::log_record::LogRecord;
 use crate::log::metadata_log::MetadataLog;
@@ -48,12 +49,14 @@ const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
 /// How a node is part of a cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// The controllers that found the cluster, as `HOST:PORT`; afterwards hints where to find it.
     pub controllers: BTreeMap<i32, String>,
     /// Where it listens for other nodes.
     pub listen: SocketAddr,
+    /// How it knows them.
+    pub trust: Trust,
     /// Where clients reach it as a broker, and other nodes.
     pub endpoints: Vec<Endpoint>,
     /// Where clients reach it as a controller, if anywhere.
@@ -66,6 +69,7 @@ impl NodeConfig {
             directory: data_dir.join(METADATA_DIRECTORY),
             controllers: cluster.controllers.clone(),
             listen: cluster.listen,
+            trust: cluster.trust.clone(),
             settings: self.settings.clone(),
             timing: Timing::of(&self.settings),
             bounds: self.bounds(),

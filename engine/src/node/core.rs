@@ -30,7 +30,7 @@ use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::recovery::{Reading, RecoveredJournal, RecoveredLog};
 use crate::metadata::MetadataImage;
-use crate::metadata::brokers::{Broker, Endpoint, EndpointType};
+use crate::metadata::brokers::{Broker, Endpoint};
 use crate::protocol::{Refusal, Uuid};
 use crate::quorum::member::{Lease, Member};
 
@@ -78,8 +78,8 @@ pub enum Message {
 pub struct Accepted {
     /// The client.
     pub peer: SocketAddr,
-    /// What it takes this node for.
-    pub endpoint_type: EndpointType,
+    /// The listener's place among those of the node.
+    pub listener: usize,
 }
 
 /// What a broker tells its cluster of itself.

@@ -159,7 +159,10 @@ impl Core {
             journal_dir: config.journal_data_dir(io.core()),
             settings: config.settings.clone(),
             image: start.image.clone(),
-            cluster: start.sender.map(|own| Cluster::new(io, own, &config.settings)),
+            cluster: start
+                .sender
+                .zip(config.cluster.as_ref())
+                .map(|(own, cluster)| Cluster::new(io, own, cluster.trust.clone(), &config.settings)),
             shown: self.0.shown.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),

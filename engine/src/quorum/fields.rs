@@ -26,6 +26,8 @@ use crate::metadata::configs::ConfigType;
 use crate::metadata::configs::broker_configs::ConfigSource;
 use crate::metadata::partitions::IsrChange;
 use crate::metadata::records::encode_all;
+use crate::metadata::scram::Secret;
+use crate::metadata::tokens::DelegationToken;
 
 variants!(ControllerRequest {
     1 => CreateTopics { topics, validate_only },
@@ -53,6 +55,9 @@ variants!(ControllerRequest {
     23 => AlterUserScramCredentials(alterations),
     24 => UpdateFeatures { updates, validate_only },
     25 => Introduce(introduction),
+    26 => BeginScram { secret, first },
+    27 => CreateDelegationToken(id, token),
+    28 => EndDelegationToken { id, expiry_ms, now_ms },
 });
 
 variants!(ControllerReply {
@@ -155,4 +160,13 @@ sent_as!(Permission: i8, |it| it.code(), Permission::from_code);
 fields!(QuotaAlteration { entity, values });
 fields!(ScramAlteration { user, mechanism, secret });
 fields!(SaltedPassword { iterations, salt, salted_password });
+sent_as!(Secret: Bytes, |secret| secret.0.clone().into(), |bytes| Some(Secret(bytes.into())));
+sent_as!(
+    DelegationToken: Bytes,
+    |token| encode_all(&[MetadataRecord::DelegationToken { id: String::new(), token: Some(token.clone().into()) }]),
+    |mut bytes| match MetadataRecord::decode(&mut bytes) {
+        Ok(MetadataRecord::DelegationToken { token, .. }) => token.map(|token| *token),
+        _ => None,
+    }
+);
 fields!(FeatureUpdate { name, level, upgrade_type });

@@ -29,6 +29,7 @@ use crate::io::{Instant, Io, Stream};
 use crate::link::connection::Route;
 use crate::link::frame::Sender;
 use crate::link::peers::{Event, Peers};
+use crate::link::trust::Trust;
 use crate::metadata::brokers::Broker;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
@@ -50,6 +51,8 @@ pub struct MemberConfig {
     pub controllers: BTreeMap<i32, String>,
     /// Where it listens for other nodes.
     pub listen: SocketAddr,
+    /// How it knows them.
+    pub trust: Trust,
     /// Its static settings, with its id.
     pub settings: Arc<Settings>,
     /// Those of the cluster.
@@ -150,8 +153,9 @@ impl Member {
             ))
         })?;
         let (member, of_peers) = (self.clone(), io.clone());
-        let peers =
-            Peers::start(&io, own, listener, config.most_strangers, move |event| member.receive(&of_peers, event));
+        let peers = Peers::start(&io, config.trust.clone(), own, listener, config.most_strangers, move |event| {
+            member.receive(&of_peers, event)
+        });
         let mut round = Round::new(&self, &io, &config, &peers, identity, &log);
         let take_part = async {
             round.found(&mut log).await?;

@@ -23,6 +23,7 @@ use crate::controller::sessions::Timing;
 use crate::io::local::Bell;
 use crate::io::{Instant, Io, Pace};
 use crate::link::frame::Sender;
+use crate::link::trust::Trust;
 use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::{EPOCH_LEAP, IsrChange};
@@ -41,6 +42,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// What a shard of a cluster has besides its partitions.
 pub(crate) struct Cluster {
     own: Sender,
+    trust: Trust,
     timing: Timing,
     patience: Patience,
     presence: Rc<Presence>,
@@ -86,12 +88,13 @@ pub(super) struct Replicated {
 }
 
 impl Cluster {
-    pub(crate) fn new(io: &Io, own: Sender, settings: &Settings) -> Cluster {
+    pub(crate) fn new(io: &Io, own: Sender, trust: Trust, settings: &Settings) -> Cluster {
         let timing = Timing::of(settings);
         let lag_ms = settings.static_configs.get("replica.lag.time.max.ms").and_then(|ms| ms.trim().parse().ok());
         let usual = Patience::default();
         Cluster {
             own,
+            trust,
             timing,
             patience: Patience { lag: lag_ms.map_or(usual.lag, Duration::from_millis), ..usual },
             presence: Rc::new(Presence { io: io.clone(), contacts: RefCell::new(Contacts::new(timing.lease)) }),

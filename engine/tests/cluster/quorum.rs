@@ -89,6 +89,7 @@ impl Cluster {
             directory: self.nodes[id].directory.clone().into(),
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
             listen: own,
+            trust: Default::default(),
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
             timing: Timing::default(),
             bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },

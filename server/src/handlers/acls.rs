@@ -23,6 +23,7 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// The code that stands for all of a set.
 const ANY: i8 = 1;
@@ -135,7 +136,8 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let read = |creation| allowed.clone().and_then(|()| binding(creation));
     let bindings: Vec<_> = request.creations.iter().map(read).collect();
     let right: Vec<_> = bindings.iter().filter_map(|binding| binding.as_ref().ok().cloned()).collect();
-    let Some(ControllerReply::CreateAcls(created)) = ask(broker, ControllerRequest::CreateAcls(right)).await else {
+    let Some(ControllerReply::CreateAcls(created)) = ask(broker, call, ControllerRequest::CreateAcls(right)).await
+    else {
         return Err(HangUp::Stopping);
     };
     let mut created = created.into_iter();
@@ -195,7 +197,8 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         })
         .collect();
     let right: Vec<_> = filters.iter().filter_map(|filter| filter.as_ref().ok().cloned()).collect();
-    let Some(ControllerReply::DeleteAcls(deleted)) = ask(broker, ControllerRequest::DeleteAcls(right)).await else {
+    let Some(ControllerReply::DeleteAcls(deleted)) = ask(broker, call, ControllerRequest::DeleteAcls(right)).await
+    else {
         return Err(HangUp::Stopping);
     };
     let mut deleted = deleted.into_iter();
@@ -226,10 +229,10 @@ fn matching(binding: &AclBinding) -> DeleteAclsMatchingAcl<'_> {
 }
 
 /// Asks the controller; nothing is asked of it for nothing.
-async fn ask(broker: &Broker, request: ControllerRequest) -> Option<ControllerReply> {
+async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
     match &request {
         ControllerRequest::CreateAcls(bindings) if bindings.is_empty() => Some(ControllerReply::CreateAcls(Vec::new())),
         ControllerRequest::DeleteAcls(filters) if filters.is_empty() => Some(ControllerReply::DeleteAcls(Vec::new())),
-        _ => broker.core.controller(request).await,
+        _ => changes::ask(broker, call, request).await,
     }
 }

@@ -1,4 +1,4 @@
-//! ApiVersions: what is served; and SASL's requests, which without SASL are only refused.
+//! ApiVersions: what is served; and SASL's requests where there is nothing to authenticate: they are only refused.
 
 use engine::metadata::features::{self, FEATURES, Feature};
 use engine::metadata::image::MetadataImage;
@@ -27,14 +27,12 @@ pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         let error_code = ErrorCode::UnsupportedVersion.code();
         return call.answer_in(&ApiVersionsResponse { error_code, api_keys, ..Default::default() }, 0);
     }
-    let request: ApiVersionsRequest<'_> = call.decode()?;
-    let names = [&request.client_software_name, &request.client_software_version];
-    if call.version >= 3 && !names.iter().all(|name| is_software_name(name)) {
+    if !has_names(&call.decode()?, call.version) {
         let error_code = ErrorCode::InvalidRequest.code();
         return call.answer(&ApiVersionsResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
-    let is_served = |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_served_at(call.client.endpoint_type));
+    let is_served = |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_served_at(call.client.endpoint_type()));
     call.answer(&ApiVersionsResponse {
         api_keys: SERVED.iter().copied().filter(is_served).map(listed).collect(),
         supported_features: supported_features(call.version),
@@ -42,6 +40,17 @@ pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         finalized_features: finalized_features(&image),
         ..Default::default()
     })
+}
+
+/// Whether it is told what is served, and so need not ask again.
+pub fn is_understood(call: &Call) -> bool {
+    ApiKey::ApiVersions.versions().contains(&call.version)
+        && call.decode().is_ok_and(|request| has_names(&request, call.version))
+}
+
+fn has_names(request: &ApiVersionsRequest<'_>, version: i16) -> bool {
+    version < 3
+        || [&request.client_software_name, &request.client_software_version].iter().all(|name| is_software_name(name))
 }
 
 fn listed(api: ApiKey) -> ApiVersion {
@@ -77,7 +86,7 @@ fn is_software_name(name: &str) -> bool {
     name.chars().all(inner) && outer(name.chars().next()) && outer(name.chars().next_back())
 }
 
-/// Refuses: this listener has no SASL.
+/// Refuses: this listener has no SASL, or the client has a session that it cannot renew now.
 ///
 /// # Errors
 /// If the request cannot be read.

@@ -30,6 +30,7 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// One more than a topic's name may have.
 const MOST_NAME_BYTES: usize = 250;
@@ -42,8 +43,12 @@ pub(super) fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<
 }
 
 /// Asks the controller for something that has no items.
-pub(super) async fn have_done(broker: &Broker, request: ControllerRequest) -> Result<Result<(), Refusal>, HangUp> {
-    match broker.core.controller(request).await {
+pub(super) async fn have_done(
+    broker: &Broker,
+    call: &Call,
+    request: ControllerRequest,
+) -> Result<Result<(), Refusal>, HangUp> {
+    match changes::ask(broker, call, request).await {
         Some(ControllerReply::Done(result)) => Ok(result),
         _ => Err(HangUp::Stopping),
     }
@@ -52,12 +57,13 @@ pub(super) async fn have_done(broker: &Broker, request: ControllerRequest) -> Re
 /// Has the controller change so many partitions, unless all are refused; gives Kafka's error and message for each.
 async fn change_partitions(
     broker: &Broker,
+    call: &Call,
     count: usize,
     request: Result<ControllerRequest, Refusal>,
 ) -> Result<impl Iterator<Item = (i16, Option<Str<'static>>)> + use<>, HangUp> {
     let results = match request {
         Ok(_) if count == 0 => Vec::new(),
-        Ok(request) => match broker.core.controller(request).await {
+        Ok(request) => match changes::ask(broker, call, request).await {
             Some(ControllerReply::Partitions(results)) => results,
             _ => return Err(HangUp::Stopping),
         },
@@ -94,7 +100,7 @@ pub async fn elect_leaders(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
         topics.iter().flat_map(|(name, indexes)| indexes.iter().map(|index| (bounded(name), *index))).collect();
     let error_code = kind.as_ref().err().map_or(ErrorCode::None, |refused| refused.error).code();
     let (count, asked) = (partitions.len(), kind.map(|kind| ControllerRequest::ElectLeaders { kind, partitions }));
-    let mut results = change_partitions(broker, count, asked).await?;
+    let mut results = change_partitions(broker, call, count, asked).await?;
     let of_topic = |(topic, indexes): (_, Vec<i32>)| {
         let result =
             |(partition_id, (error_code, error_message))| PartitionResult { partition_id, error_code, error_message };
@@ -151,7 +157,7 @@ pub async fn alter_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Ans
     let wishes: Vec<Reassignment> = wishes.collect();
     let (count, asked) =
         (wishes.len(), ControllerRequest::Reassign { wishes, may_change_factor: allow_replication_factor_change });
-    let mut results = change_partitions(broker, count, in_time.map(|()| asked).map_err(Refusal::plain)).await?;
+    let mut results = change_partitions(broker, call, count, in_time.map(|()| asked).map_err(Refusal::plain)).await?;
     let responses = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(results.by_ref()).map(|(asked, (error_code, error_message))| {
             ReassignablePartitionResponse { partition_index: asked.partition_index, error_code, error_message }
@@ -206,7 +212,7 @@ pub async fn list_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answ
 pub async fn update_features(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: UpdateFeaturesRequest<'_> = call.decode()?;
     let result = match may(broker, call, Operation::Alter) {
-        Ok(()) => finalise(broker, &request, call.version).await?.map_err(of_all_features),
+        Ok(()) => finalise(broker, call, &request).await?.map_err(of_all_features),
         refused => refused,
     };
     let (error_code, error_message) = outcome(&result);
@@ -231,22 +237,22 @@ fn of_all_features(refused: Refusal) -> Refusal {
 
 async fn finalise(
     broker: &Broker,
+    call: &Call,
     request: &UpdateFeaturesRequest<'_>,
-    version: i16,
 ) -> Result<Result<(), Refusal>, HangUp> {
     const UPGRADE: i8 = 1;
     const SAFE_DOWNGRADE: i8 = 2;
     let updates = request.feature_updates.iter().map(|update| FeatureUpdate {
         name: update.feature.to_string(),
         level: update.max_version_level,
-        upgrade_type: match version {
+        upgrade_type: match call.version {
             0 if update.allow_downgrade => SAFE_DOWNGRADE,
             0 => UPGRADE,
             _ => update.upgrade_type,
         },
     });
     let asked = ControllerRequest::UpdateFeatures { updates: updates.collect(), validate_only: request.validate_only };
-    match broker.core.controller(asked).await {
+    match changes::ask(broker, call, asked).await {
         Some(ControllerReply::UpdateFeatures(result)) => Ok(result),
         _ => Err(HangUp::Stopping),
     }
@@ -259,7 +265,7 @@ async fn finalise(
 pub async fn unregister_broker(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: UnregisterBrokerRequest = call.decode()?;
     let result = match may(broker, call, Operation::Alter) {
-        Ok(()) => have_done(broker, ControllerRequest::UnregisterBroker(request.broker_id)).await?,
+        Ok(()) => have_done(broker, call, ControllerRequest::UnregisterBroker(request.broker_id)).await?,
         refused => refused,
     };
     let (error_code, error_message) = outcome(&result);

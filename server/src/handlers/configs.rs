@@ -1,6 +1,6 @@
 //! DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine::controller::describe::{ConfigEntry, describe as describe_resource};
@@ -24,7 +24,13 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::node::{is_of_security, is_of_stores};
+use crate::security::scope::prefix_of;
+use crate::security::tls::Tls;
+use crate::{changes, renewal};
 
+/// `AlterConfigOp.OpType` of a change that takes a value back.
+const DELETE: i8 = 1;
 /// What it costs to describe a resource (see [`Pace`]).
 const DESCRIBE_COST: usize = 50;
 /// Who asks for more has a turn alone: each takes some 10 kB until the answer is written down.
@@ -208,11 +214,103 @@ async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> R
         }
         _ => unreachable!("only configs are changed here"),
     }
-    let Some(ControllerReply::AlterConfigs(mut altered)) = broker.core.controller(asked).await else {
+    let of_stores = check_security(broker, &mut asked, &mut refused).await;
+    let Some(ControllerReply::AlterConfigs(mut altered)) = changes::ask(broker, call, asked).await else {
         return Err(HangUp::Stopping);
     };
+    // Also if nothing has changed: the same path again asks for its file to be read again.
+    if of_stores {
+        renewal::reload(broker).await;
+    }
     altered.extend(refused);
     Ok(altered)
+}
+
+/// Moves what this broker's TLS and SASL cannot take to `refused`. Gives whether its stores are concerned. The controller cannot judge
+/// that: the files are here.
+async fn check_security(broker: &Broker, asked: &mut ControllerRequest, refused: &mut Altered) -> bool {
+    let security = &broker.config.security;
+    if !security.has_secured_listener() && security.all_tls().next().is_none() {
+        return false;
+    }
+    let own = ConfigResource::Broker(broker.node_id().to_string());
+    let (mut of_stores, mut wrong) = (false, BTreeSet::new());
+    for (resource, replaces, settings) in of_brokers(asked) {
+        let checked = if *resource == own {
+            check_own_security(broker, replaces, &settings).await
+        } else {
+            let named = settings.iter().find(|(name, _)| is_of_security(name));
+            named
+                .map_or(Ok(false), |(name, _)| Err(format!("{name} is changed by asking that very broker, by its id.")))
+        };
+        match checked {
+            Ok(concerns) => of_stores |= concerns,
+            Err(why) if wrong.insert(resource.clone()) => {
+                refused.push((resource.clone(), Err(Refusal::new(ErrorCode::InvalidRequest, why))));
+            }
+            Err(_) => {}
+        }
+    }
+    match asked {
+        ControllerRequest::AlterConfigs { resources, .. } => resources.retain(|(it, _)| !wrong.contains(it)),
+        ControllerRequest::IncrementalAlterConfigs { resources, .. } => resources.retain(|(it, _)| !wrong.contains(it)),
+        _ => unreachable!("only configs are changed here"),
+    }
+    of_stores
+}
+
+/// A name, and its value unless it is taken back.
+type Setting<'r> = (&'r str, Option<&'r str>);
+
+/// Each single broker that a request names, whether all its configs are replaced, and by what.
+fn of_brokers(asked: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Setting<'_>>)> {
+    let is_one = |resource: &ConfigResource| matches!(resource, ConfigResource::Broker(id) if !id.is_empty());
+    match asked {
+        ControllerRequest::AlterConfigs { resources, .. } => {
+            Vec::from_iter(resources.iter().filter(|(resource, _)| is_one(resource)).map(|(resource, all)| {
+                (resource, true, all.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect())
+            }))
+        }
+        ControllerRequest::IncrementalAlterConfigs { resources, .. } => {
+            Vec::from_iter(resources.iter().filter(|(resource, _)| is_one(resource)).map(|(resource, all)| {
+                let all =
+                    all.iter().map(|it| (it.name.as_str(), it.value.as_deref().filter(|_| it.operation != DELETE)));
+                (resource, false, all.collect())
+            }))
+        }
+        _ => unreachable!("only configs are changed here"),
+    }
+}
+
+/// Gives whether this broker's stores are concerned.
+async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting<'_>]) -> Result<bool, String> {
+    let (security, mut configs) = (&broker.config.security, renewal::configs_in_force(broker));
+    let is_of = |name: &str, tls: &Tls| name.starts_with(&prefix_of(tls.listener()));
+    let acts = |name: &str| is_of_stores(name) && security.all_tls().any(|tls| is_of(name, tls));
+    if let Some((name, _)) =
+        settings.iter().find(|(name, value)| value.is_some() && is_of_security(name) && !acts(name))
+    {
+        return Err(format!(
+            "Cannot update these configs dynamically: Set({name}). Only the stores of a listener of clients with TLS are changed so, by its name in small letters; files are read again by themselves."
+        ));
+    }
+    let taken_back: Vec<String> = configs.keys().filter(|_| replaces).cloned().collect();
+    let mut names = Vec::new();
+    for (name, value) in taken_back.iter().map(|name| (name.as_str(), None)).chain(settings.iter().copied()) {
+        if acts(name) {
+            security.change(&mut configs, name, value);
+            names.push(name.to_owned());
+        }
+    }
+    if names.is_empty() {
+        return Ok(false);
+    }
+    let config = broker.config.clone();
+    let check = move || {
+        let mut named = config.security.all_tls().filter(|tls| names.iter().any(|name| is_of(name, tls)));
+        named.try_for_each(|tls| tls.check_change(&configs))
+    };
+    broker.io().beside(check).await.unwrap_or_else(|error| Err(error.to_string())).map(|()| true)
 }
 
 /// A topic's and a group's configs are its own matter, all others the cluster's.
@@ -251,7 +349,7 @@ pub fn list_resources(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         return call.answer(&ListConfigResourcesResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
-    let brokers: Vec<String> = Broker::reachable(&image).map(|(known, _)| known.id.to_string()).collect();
+    let brokers: Vec<String> = image.brokers.keys().filter(|id| !image.is_fenced(**id)).map(i32::to_string).collect();
     let mut config_resources = Vec::new();
     for resource_type in wanted {
         let names: Vec<&str> = match resource_type {

@@ -62,7 +62,7 @@ pub async fn find(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let find = |key: &str| {
         let kind = may_find(key).and(made)?;
         let leader = node::coordinators::leader(&image, kind, key).ok_or(ErrorCode::CoordinatorNotAvailable)?;
-        let endpoint = Broker::endpoint(&image, leader).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+        let endpoint = Broker::endpoint(&image, leader, call.listener()).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         Ok((leader, Str::Borrowed(&*endpoint.host), i32::from(endpoint.port)))
     };
     let nowhere = || (-1, Str::Borrowed(""), -1);

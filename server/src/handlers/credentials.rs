@@ -1,4 +1,4 @@
-//! SCRAM credentials, and delegation tokens, which a plain listener refuses.
+//! SCRAM credentials (KIP-554).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,20 +8,10 @@ use engine::controller::{ControllerReply, ControllerRequest};
 use engine::protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
 };
-use engine::protocol::messages::create_delegation_token::{
-    CreateDelegationTokenRequest, CreateDelegationTokenResponse,
-};
-use engine::protocol::messages::describe_delegation_token::{
-    DescribeDelegationTokenRequest, DescribeDelegationTokenResponse,
-};
 use engine::protocol::messages::describe_user_scram_credentials::{
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 };
-use engine::protocol::messages::expire_delegation_token::{
-    ExpireDelegationTokenRequest, ExpireDelegationTokenResponse,
-};
-use engine::protocol::messages::renew_delegation_token::{RenewDelegationTokenRequest, RenewDelegationTokenResponse};
 use engine::protocol::{ErrorCode, Refusal, Str};
 
 use super::outcome;
@@ -29,6 +19,7 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
@@ -112,7 +103,7 @@ pub async fn alter_scram(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
     let asked = ControllerRequest::AlterUserScramCredentials(deletions.chain(upsertions).collect());
     let altered = match may(broker, call, Operation::Alter) {
         Err(refused) => asked.refused(&refused),
-        Ok(()) => broker.core.controller(asked).await.ok_or(HangUp::Stopping)?,
+        Ok(()) => changes::ask(broker, call, asked).await.ok_or(HangUp::Stopping)?,
     };
     let ControllerReply::AlterUserScramCredentials(altered) = altered else { return Err(HangUp::Stopping) };
     let results = altered.iter().map(|(user, result)| {
@@ -120,54 +111,4 @@ pub async fn alter_scram(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
         AlterUserScramCredentialsResult { user: Str::Borrowed(user), error_code, error_message }
     });
     call.answer(&AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() })
-}
-
-/// A token is for who has authenticated; on a plain listener nobody has.
-const REFUSED: i16 = ErrorCode::DelegationTokenRequestNotAllowed as i16;
-
-/// Refuses to make a token.
-///
-/// # Errors
-/// If the request cannot be read.
-pub fn create_token(call: &Call) -> Result<Answer, HangUp> {
-    let _: CreateDelegationTokenRequest<'_> = call.decode()?;
-    let principal = || Str::Borrowed(crate::client::ANONYMOUS);
-    call.answer(&CreateDelegationTokenResponse {
-        error_code: REFUSED,
-        principal_type: Str::Borrowed("User"),
-        principal_name: principal(),
-        token_requester_principal_type: Str::Borrowed("User"),
-        token_requester_principal_name: principal(),
-        issue_timestamp_ms: -1,
-        expiry_timestamp_ms: -1,
-        max_timestamp_ms: -1,
-        ..Default::default()
-    })
-}
-
-/// Refuses to renew a token.
-///
-/// # Errors
-/// If the request cannot be read.
-pub fn renew_token(call: &Call) -> Result<Answer, HangUp> {
-    let _: RenewDelegationTokenRequest<'_> = call.decode()?;
-    call.answer(&RenewDelegationTokenResponse { error_code: REFUSED, expiry_timestamp_ms: -1, ..Default::default() })
-}
-
-/// Refuses to expire a token.
-///
-/// # Errors
-/// If the request cannot be read.
-pub fn expire_token(call: &Call) -> Result<Answer, HangUp> {
-    let _: ExpireDelegationTokenRequest<'_> = call.decode()?;
-    call.answer(&ExpireDelegationTokenResponse { error_code: REFUSED, expiry_timestamp_ms: -1, ..Default::default() })
-}
-
-/// Refuses to show tokens.
-///
-/// # Errors
-/// If the request cannot be read.
-pub fn describe_tokens(call: &Call) -> Result<Answer, HangUp> {
-    let _: DescribeDelegationTokenRequest<'_> = call.decode()?;
-    call.answer(&DescribeDelegationTokenResponse { error_code: REFUSED, ..Default::default() })
 }

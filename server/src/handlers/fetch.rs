@@ -30,7 +30,7 @@ use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, Reply
 
 use super::records::RecordsRoom;
 use super::route::{self, Fan, Group, Leaders};
-use crate::access::authorize;
+use crate::access::{authorize, authorize_again};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
@@ -56,10 +56,12 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         Ok(fetch) => fetch,
         Err(error) => return call.answer(&FetchResponse { error_code: error.code(), ..Default::default() }),
     };
+    let image = broker.image();
     let mut gathering = Gathering::new(broker, call, &request, &fetch).await;
     gathering.read_all().await?;
     let until = now + Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     gathering.wait_until(call, until).await?;
+    gathering.drop_revoked(call, &image);
     gathering.cut_to_size();
     let (throttle, may_show) = within_quota(call, gathering.bytes());
     call.throttle(throttle);
@@ -69,7 +71,7 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
 
     let shown: Vec<Shown> = gathering.parts.iter().map(Part::shown).collect();
     let told = broker.fetch_sessions.borrow_mut().finish(broker.io().now(), &fetch, &shown, || session_id(broker));
-    let mut leaders = Leaders::new(broker);
+    let mut leaders = Leaders::new(broker, call);
     let responses = gathering.responses(&fetch, &told.included, call.version, &mut leaders);
     let response = FetchResponse {
         session_id: told.session_id,
@@ -397,6 +399,21 @@ impl<'a> Gathering<'a> {
         .await;
         self.news[group] = None;
         reply.map(|_| group).ok_or(HangUp::Stopping)
+    }
+
+    /// Leaves out what the client may not read any more since the image `before`: it may have waited for long.
+    fn drop_revoked(&mut self, call: &Call, before: &MetadataImage) {
+        if self.broker.authorizer.is_none() || self.broker.image().offset == before.offset {
+            return;
+        }
+        for part in &mut self.parts {
+            let Some(topic) = part.id.ok().and_then(|id| before.topics.get(&id.topic_id)) else { continue };
+            if let Err(error) =
+                authorize_again(self.broker, call, before, Operation::Read, Resource::Topic(&topic.name))
+            {
+                *part = Part { id: Err(error), result: failed(error), seen: 0, nearer: None };
+            }
+        }
     }
 
     /// Leaves out what exceeds the client's bound on bytes: each shard may have given a batch that is larger than its share.

@@ -31,6 +31,7 @@ use crate::access::{allows, authorize};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// From this OffsetFetch version on a request names several groups.
 const FETCH_GROUPS: i16 = 8;
@@ -253,6 +254,13 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         Reply::Group(GroupReply::DeleteOffsets(deleted)) => deleted,
         other => return call.answer(&OffsetDeleteResponse { error_code: refused(&other), ..Default::default() }),
     };
+    let of_group = deleted.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    changes::note(
+        broker,
+        call,
+        of_group
+            .map(|(topic, it)| (format!("{}: {}-{}", request.group_id, topic.name, it.partition_index), it.error_code)),
+    );
     let mut results = deleted.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code);
     let mut found = found.iter();
     let topics = request.topics.iter().map(|topic| OffsetDeleteResponseTopic {

@@ -27,6 +27,7 @@ use crate::access::{allows, authorize, authorized_operations};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// From this JoinGroup version on an answer may lack a protocol.
 const JOIN_WITHOUT_PROTOCOL: i16 = 7;
@@ -147,12 +148,12 @@ pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     let unknown =
         |id: &str, error_code| DescribedGroup { error_code, group_id: id.to_owned().into(), ..Default::default() };
     let finish = |group: &mut DescribedGroup<'static>| {
-        if request.include_authorized_operations && group.error_code == 0 {
-            group.authorized_operations = authorized_operations(broker, call, Resource::Group(&group.group_id));
-        }
         if call.version < DESCRIBE_MISSES_GROUPS && group.error_code == ErrorCode::GroupIdNotFound.code() {
             group.error_code = 0;
             group.error_message = None;
+        }
+        if request.include_authorized_operations && group.error_code == 0 {
+            group.authorized_operations = authorized_operations(broker, call, Resource::Group(&group.group_id));
         }
     };
     let groups = describe_each_group(
@@ -192,6 +193,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     )
     .await?;
     results.extend(kept.iter().map(|(id, error)| unknown(id, error.code())));
+    changes::note(broker, call, results.iter().map(|result| (result.group_id.to_string(), result.error_code)));
     call.answer(&DeleteGroupsResponse { results, ..Default::default() })
 }
 

@@ -28,6 +28,7 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 use crate::limits;
 
 /// From this version on an error of the whole request can be told.
@@ -61,6 +62,9 @@ pub async fn delete_records(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::LONGEST_DELETE);
     let delete = |parts| Request::DeleteRecords(DeleteRecords { deadline, parts });
     fan.ask(delete, results!(DeleteRecords)).await?.for_each(|(place, deleted)| results[place] = deleted);
+    let asked = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    let asked = asked.map(|(topic, it)| format!("{}-{} before {}", topic.name, it.partition_index, it.offset));
+    changes::note(broker, call, asked.zip(results.iter().map(|deleted| deleted.error.code())));
     let mut results = results.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions =
@@ -181,6 +185,11 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
         }
     }
     fan.ask(Request::MoveLogs, results!(MoveLogs)).await?.for_each(|(place, moved)| results[place] = moved);
+    changes::note(
+        broker,
+        call,
+        asked.iter().zip(&results).map(|((topic, index), error)| (format!("{topic}-{index}"), error.code())),
+    );
     let mut topics: BTreeMap<&str, Vec<AlterReplicaLogDirPartitionResult>> = BTreeMap::new();
     for ((topic, partition_index), error) in asked.into_iter().zip(results) {
         let result = AlterReplicaLogDirPartitionResult { partition_index, error_code: error.code() };

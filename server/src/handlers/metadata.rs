@@ -32,6 +32,7 @@ use crate::access::{OPERATIONS_NOT_ASKED, allows, authorize, authorized_operatio
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// From this version on topics may be named by id.
 const BY_ID: i16 = 12;
@@ -98,7 +99,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
             (partition.error_code, partition.leader_id) = (ErrorCode::LeaderNotAvailable.code(), NO_LEADER);
         }
     }
-    let brokers = Broker::reachable(&image).map(|(broker, endpoint)| MetadataResponseBroker {
+    let brokers = Broker::reachable(&image, call.listener()).map(|(broker, endpoint)| MetadataResponseBroker {
         node_id: broker.id,
         host: Str::Borrowed(&endpoint.host),
         port: endpoint.port.into(),
@@ -108,7 +109,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     let answer = call.answer(&MetadataResponse {
         brokers: brokers.collect(),
         cluster_id: Some(Str::Borrowed(&image.cluster_id)),
-        controller_id: broker_to_ask(broker, &image),
+        controller_id: broker_to_ask(broker, call, &image),
         topics,
         cluster_authorized_operations,
         ..Default::default()
@@ -221,7 +222,7 @@ async fn make_missing(
         |name: &str| NewTopic { name: name.to_owned(), partitions: -1, replication_factor: -1, ..Default::default() };
     let request =
         ControllerRequest::CreateTopics { topics: names.into_iter().map(topic).collect(), validate_only: false };
-    let Some(ControllerReply::CreateTopics(created)) = broker.core.controller(request).await else {
+    let Some(ControllerReply::CreateTopics(created)) = changes::ask(broker, call, request).await else {
         return denied;
     };
     let refused = created.into_iter().filter_map(|created| Some((created.name, created.result.err()?.error)));
@@ -281,7 +282,7 @@ impl Shown {
 /// If the request cannot be read, or the node stops.
 pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeClusterRequest = call.decode()?;
-    let own = call.client.endpoint_type;
+    let own = call.client.endpoint_type();
     let allowed = check_endpoint_type(own, request.endpoint_type, call.version).and_then(|()| match own {
         EndpointType::Broker => Ok(()),
         EndpointType::Controller => may(broker, call, Operation::Alter),
@@ -291,7 +292,7 @@ pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, Ha
         return call.answer(&DescribeClusterResponse { error_code, error_message, ..Default::default() });
     }
     let controller_id = if own == EndpointType::Broker {
-        broker_to_ask(broker, &broker.image())
+        broker_to_ask(broker, call, &broker.image())
     } else {
         controller_to_ask(broker).await?
     };
@@ -301,7 +302,7 @@ pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, Ha
         cluster_id: Str::Borrowed(&image.cluster_id),
         controller_id,
         brokers: match own {
-            EndpointType::Broker => shown_brokers(&image, request.include_fenced_brokers),
+            EndpointType::Broker => shown_brokers(&image, call.listener(), request.include_fenced_brokers),
             EndpointType::Controller => shown_controllers(&image),
         },
         cluster_authorized_operations: cluster_operations(broker, call, request.include_cluster_authorized_operations),
@@ -324,8 +325,8 @@ fn check_endpoint_type(own: EndpointType, asked: i8, version: i16) -> Result<(),
 }
 
 /// Any broker passes requests on to the controller: this one, unless clients are not told of it; −1 if there is none.
-fn broker_to_ask(broker: &Broker, image: &MetadataImage) -> i32 {
-    let other = || Broker::reachable(image).next().map_or(-1, |(other, _)| other.id);
+fn broker_to_ask(broker: &Broker, call: &Call, image: &MetadataImage) -> i32 {
+    let other = || Broker::reachable(image, call.listener()).next().map_or(-1, |(other, _)| other.id);
     if image.is_fenced(broker.node_id()) { other() } else { broker.node_id() }
 }
 
@@ -349,11 +350,15 @@ fn shown_node(broker_id: i32, endpoint: &Endpoint) -> DescribeClusterBroker<'_> 
     }
 }
 
-fn shown_brokers(image: &MetadataImage, with_fenced: bool) -> Vec<DescribeClusterBroker<'_>> {
+fn shown_brokers<'i>(image: &'i MetadataImage, listener: &str, with_fenced: bool) -> Vec<DescribeClusterBroker<'i>> {
     let brokers = image.brokers.values().filter(|known| with_fenced || !image.is_fenced(known.id));
     let shown = brokers.filter_map(|known| {
         let (rack, is_fenced) = (known.rack.as_deref().map(Str::Borrowed), image.is_fenced(known.id));
-        Some(DescribeClusterBroker { rack, is_fenced, ..shown_node(known.id, Broker::last_endpoint(image, known.id)?) })
+        Some(DescribeClusterBroker {
+            rack,
+            is_fenced,
+            ..shown_node(known.id, Broker::last_endpoint(image, known.id, listener)?)
+        })
     });
     shown.collect()
 }

@@ -27,6 +27,7 @@ pub mod share_fetch;
 pub mod share_groups;
 pub mod share_offsets;
 pub mod share_state;
+pub mod tokens;
 pub mod topics;
 pub mod transactions;
 pub mod verification;

@@ -286,10 +286,12 @@ impl UnderWay {
         }
         let answer = match self.sent.acks {
             0 => self.silence(),
-            _ => self.call.answer(&self.response(&mut Leaders::new(&self.broker)).await).unwrap_or_else(|error| {
-                tracing::error!(%error, "a Produce could not be answered");
-                Answer::hang_up()
-            }),
+            _ => self.call.answer(&self.response(&mut Leaders::new(&self.broker, &self.call)).await).unwrap_or_else(
+                |error| {
+                    tracing::error!(%error, "a Produce could not be answered");
+                    Answer::hang_up()
+                },
+            ),
         };
         // Not before: until here it may be asked for again.
         let refused = &self.broker.io().stats().produce_errors;

@@ -55,7 +55,7 @@ fn may(broker: &Broker, call: &Call, request: &InitProducerIdRequest<'_>) -> Res
         Some(id) => authorize(broker, call, Operation::Write, Resource::TransactionalId(id)),
         None if allows(broker, call, Operation::IdempotentWrite, Resource::Cluster) => Ok(()),
         None if allows_on_any_topic(broker, call, Operation::Write) => Ok(()),
-        None => Err(ErrorCode::ClusterAuthorizationFailed),
+        None => authorize(broker, call, Operation::IdempotentWrite, Resource::Cluster),
     }
 }
 

@@ -74,7 +74,7 @@ fn listeners_of(image: &MetadataImage, id: i32) -> Vec<Listener<'static>> {
     let of_voter = of_voter.map(|(host, port)| Endpoint { listener: CLUSTER_LISTENER.to_owned(), host, port });
     let listener =
         |Endpoint { listener, host, port }| Listener { name: Str::Owned(listener), host: Str::Owned(host), port };
-    of_voter.or_else(|| Broker::last_endpoint(image, id).cloned()).into_iter().map(listener).collect()
+    of_voter.or_else(|| image.brokers.get(&id)?.endpoints.first().cloned()).into_iter().map(listener).collect()
 }
 
 fn quorum_of(state: &QuorumState, topic: &str, partition_index: i32) -> ResponsePartitionData<'static> {
@@ -112,7 +112,7 @@ pub async fn add_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     let address = listener.map(|it| address(&it.host, it.port));
     let voter = Voter { directory_id: request.voter_directory_id, address: address.unwrap_or_default() };
     let result = match may_change(broker, call, request.cluster_id.as_deref()) {
-        Ok(()) => have_done(broker, ControllerRequest::AddVoter(request.voter_id, voter)).await?,
+        Ok(()) => have_done(broker, call, ControllerRequest::AddVoter(request.voter_id, voter)).await?,
         refused => refused,
     };
     let (error_code, error_message) = outcome(&result);
@@ -127,7 +127,8 @@ pub async fn remove_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Ha
     let request: RemoveRaftVoterRequest<'_> = call.decode()?;
     let result = match may_change(broker, call, request.cluster_id.as_deref()) {
         Ok(()) => {
-            have_done(broker, ControllerRequest::RemoveVoter(request.voter_id, request.voter_directory_id)).await?
+            have_done(broker, call, ControllerRequest::RemoveVoter(request.voter_id, request.voter_directory_id))
+                .await?
         }
         refused => refused,
     };

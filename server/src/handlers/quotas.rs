@@ -19,6 +19,7 @@ use crate::access::authorize;
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
@@ -68,7 +69,7 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         Ok(()) => {
             let alterations = request.entries.iter().map(alteration).collect();
             let asked = ControllerRequest::AlterClientQuotas { alterations, validate_only: request.validate_only };
-            let Some(ControllerReply::AlterClientQuotas(results)) = broker.core.controller(asked).await else {
+            let Some(ControllerReply::AlterClientQuotas(results)) = changes::ask(broker, call, asked).await else {
                 return Err(HangUp::Stopping);
             };
             results

@@ -9,6 +9,7 @@ use engine::protocol::{ErrorCode, Str, Uuid};
 use engine::shard::message::{PartitionId, Reply, Request, owner};
 
 use crate::broker::Broker;
+use crate::call::Call;
 use crate::call::HangUp;
 
 /// The topic that a client names by id, if it gives one, or else by name.
@@ -139,13 +140,14 @@ impl<'b, T> Fan<'b, T> {
 /// Who leads a partition that was asked for in vain, so that the client need not ask (KIP-951).
 pub struct Leaders<'b> {
     broker: &'b Broker,
+    listener: &'b str,
     named: Vec<i32>,
 }
 
 impl<'b> Leaders<'b> {
     /// None yet.
-    pub fn new(broker: &'b Broker) -> Leaders<'b> {
-        Leaders { broker, named: Vec::new() }
+    pub fn new(broker: &'b Broker, call: &'b Call) -> Leaders<'b> {
+        Leaders { broker, listener: call.listener(), named: Vec::new() }
     }
 
     /// The leader and its epoch, to be named in the answer.
@@ -162,7 +164,7 @@ impl<'b> Leaders<'b> {
     fn endpoints(&self) -> impl Iterator<Item = (i32, String, u16)> {
         let image = if self.named.is_empty() { None } else { Some(self.broker.image()) };
         self.named.iter().filter_map(move |id| {
-            let endpoint = Broker::endpoint(image.as_deref()?, *id)?;
+            let endpoint = Broker::endpoint(image.as_deref()?, *id, self.listener)?;
             Some((*id, endpoint.host.clone(), endpoint.port))
         })
     }

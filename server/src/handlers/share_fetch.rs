@@ -35,7 +35,7 @@ use engine::sharing::session::{Begun, FINAL_EPOCH, Key, Opening, SessionKey, Sho
 
 use super::records::RecordsRoom;
 use super::route::{self, Fan, Group, Leaders};
-use crate::access::authorize;
+use crate::access::{authorize, authorize_again};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
@@ -96,9 +96,14 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         Err(error) => return refuse(error),
     };
     let acknowledging = start_acknowledging(broker, call, &session, &acknowledged_in_fetch(&request)).await;
+    let image = broker.image();
     let mut gathering = Gathering::new(broker, call, &request, &session, &wanted).await;
     gathering.gather(call, deadline).await?;
     let acknowledged = acknowledging.results().await?;
+    // It may have waited for long. What it was given goes back to the group with its locks.
+    if let Some(error) = revoked(broker, call, &image, &session, &wanted) {
+        return refuse(error);
+    }
     if call.client.has_left() {
         // Its session may have ended before it was given this.
         release(broker, &session, Some(connection_of(broker, call.client.number)), &wanted);
@@ -110,10 +115,23 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     if call.quotas.are_set() {
         call.throttle(call.quotas.record(&call.client, call.client_id(), Kind::Fetch, bytes as f64));
     }
-    let response = gathering.response(request.share_session_epoch, &acknowledged).await;
+    let response = gathering.response(call, request.share_session_epoch, &acknowledged).await;
     let answer = call.answer(&response)?;
     gathering.room.settle_in_any_case(bytes);
     Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
+}
+
+/// The error of who may not read any more what it could by the image `before`.
+fn revoked(
+    broker: &Broker,
+    call: &Call,
+    before: &MetadataImage,
+    session: &SessionKey,
+    wanted: &[Key],
+) -> Option<ErrorCode> {
+    let topics = wanted.iter().filter_map(|key| before.topics.get(&key.0)).map(|topic| Resource::Topic(&topic.name));
+    let mut resources = topics.chain([Resource::Group(&session.group)]);
+    resources.find_map(|resource| authorize_again(broker, call, before, Operation::Read, resource).err())
 }
 
 fn opening(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u64) -> Opening {
@@ -423,7 +441,7 @@ impl<'a> Gathering<'a> {
         self.parts.iter().flat_map(Part::records).map(Bytes::len).sum()
     }
 
-    async fn response(&mut self, epoch: i32, acknowledged: &[Acknowledged]) -> ShareFetchResponse<'a> {
+    async fn response(&mut self, call: &Call, epoch: i32, acknowledged: &[Acknowledged]) -> ShareFetchResponse<'a> {
         let pace = Pace::new(self.broker.io());
         let shown: Vec<&mut Part> = self.parts.iter_mut().filter(|part| part.is_shown()).collect();
         let of_answer: Vec<Shown> = shown
@@ -435,7 +453,7 @@ impl<'a> Gathering<'a> {
             })
             .collect();
         let included = self.broker.share_sessions.borrow_mut().told(self.session, epoch, &of_answer);
-        let mut leaders = Leaders::new(self.broker);
+        let mut leaders = Leaders::new(self.broker, call);
         let mut topics = ByTopic::new();
         let mut acknowledged = Results::new(acknowledged);
         for (part, _) in shown.into_iter().zip(included).filter(|(_, included)| *included) {
@@ -572,7 +590,7 @@ pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
     if epoch == FINAL_EPOCH {
         close(broker, &session);
     }
-    let mut leaders = Leaders::new(broker);
+    let mut leaders = Leaders::new(broker, call);
     let mut topics = ByTopic::new();
     let pace = Pace::new(broker.io());
     for (key, result) in results {

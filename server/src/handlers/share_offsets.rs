@@ -33,6 +33,7 @@ use crate::access::{allows, authorize};
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// Kafka's sentences for errors of whole requests.
 fn why(error: ErrorCode) -> &'static str {
@@ -229,6 +230,14 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
             Err(error) => return refuse(error, why(error)),
         }
     }
+    let altered = responses.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    changes::note(
+        broker,
+        call,
+        altered.map(|(topic, it)| {
+            (format!("{}: {}-{}", request.group_id, topic.topic_name, it.partition_index), it.error_code)
+        }),
+    );
     call.answer(&AlterShareGroupOffsetsResponse { responses, ..Default::default() })
 }
 
@@ -327,5 +336,10 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         }
     }));
     responses.extend(without);
+    changes::note(
+        broker,
+        call,
+        responses.iter().map(|topic| (format!("{}: {}", request.group_id, topic.topic_name), topic.error_code)),
+    );
     call.answer(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() })
 }

@@ -26,6 +26,7 @@ use crate::access::{allows, authorize};
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// So many are made without waiting for a turn.
 const FEW_TOPICS: usize = 10;
@@ -61,7 +62,7 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     // Each topic is answered with all of its configs.
     let _turn = if topics.len() > FEW_TOPICS { Some(turn_to_tell(broker).await) } else { None };
     let asked = ControllerRequest::CreateTopics { topics, validate_only: request.validate_only };
-    let Some(ControllerReply::CreateTopics(mut created)) = broker.core.controller(asked).await else {
+    let Some(ControllerReply::CreateTopics(mut created)) = changes::ask(broker, call, asked).await else {
         return Err(HangUp::Stopping);
     };
     let failed = created.iter().filter(|topic| topic.result.is_err());
@@ -200,7 +201,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         }
     }
     let asked = ControllerRequest::DeleteTopics(topics);
-    let Some(ControllerReply::DeleteTopics(mut deleted)) = broker.core.controller(asked).await else {
+    let Some(ControllerReply::DeleteTopics(mut deleted)) = changes::ask(broker, call, asked).await else {
         return Err(HangUp::Stopping);
     };
     let failed = deleted.iter().zip(counted).filter(|(deleted, _)| deleted.result.is_err());
@@ -260,7 +261,7 @@ pub async fn create_partitions(broker: &Rc<Broker>, call: &Call) -> Result<Answe
         }
     }
     let asked = ControllerRequest::CreatePartitions { topics, validate_only: request.validate_only };
-    let Some(ControllerReply::CreatePartitions(mut results)) = broker.core.controller(asked).await else {
+    let Some(ControllerReply::CreatePartitions(mut results)) = changes::ask(broker, call, asked).await else {
         return Err(HangUp::Stopping);
     };
     let failed = results.iter().filter(|(_, result)| result.is_err());

@@ -48,6 +48,7 @@ use crate::access::{allows, authorize};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::changes;
 
 /// From this AddPartitionsToTxn version on brokers ask, for several transactions.
 const ADD_BATCHED: i16 = 4;
@@ -421,6 +422,12 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
         }
     }
     fan.ask(Request::WriteMarkers, results!(WriteMarkers)).await?.for_each(|(place, error)| results[place] = error);
+    let topics =
+        request.markers.iter().flat_map(|marker| marker.topics.iter().map(move |topic| (marker.producer_id, topic)));
+    let asked = topics.flat_map(|(id, topic)| {
+        topic.partition_indexes.iter().map(move |index| format!("producer {id} in {}-{index}", topic.name))
+    });
+    changes::note(broker, call, asked.zip(results.iter().map(|error| error.code())));
     let mut results = results.into_iter();
     let markers = request.markers.iter().map(|marker| WritableTxnMarkerResult {
         producer_id: marker.producer_id,

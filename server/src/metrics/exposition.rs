@@ -204,6 +204,9 @@ impl Text<'_> {
             &[
                 ("rate", |core| &core.connections.refused.rate),
                 ("resources", |core| &core.connections.refused.resources),
+                ("address", |core| &core.connections.refused.address),
+                ("authentication", |core| &core.connections.refused.authentication),
+                ("slow", |core| &core.connections.refused.slow),
             ],
         );
         let name = "corelog_account_bytes";

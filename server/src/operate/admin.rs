@@ -11,10 +11,17 @@ use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
 };
 use engine::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
+use engine::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
+use engine::protocol::messages::sasl_handshake::SaslHandshakeRequest;
 use engine::protocol::{Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid, next_frame, request_frame};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
 
+use super::credentials::{Credentials, Password};
 use crate::config::host_and_port;
 use crate::handlers::quorum::METADATA_TOPIC;
+use crate::security::sasl::Mechanism;
+use crate::security::sasl::scram::Login;
 
 const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
 /// Longer than a broker waits for a controller.
@@ -26,8 +33,11 @@ const SILENT_MS: i64 = 2_000;
 /// A connection to one broker.
 pub(super) struct Admin {
     address: String,
-    stream: TcpStream,
+    stream: Box<dyn Duplex>,
 }
+
+trait Duplex: Read + Write {}
+impl<T: Read + Write> Duplex for T {}
 
 /// The quorum, as the active controller sees it.
 pub(super) struct Quorum {
@@ -86,15 +96,39 @@ impl Quorum {
 
 impl Admin {
     /// To the first of these that takes a connection.
-    pub(super) fn connect(addresses: &[String]) -> Result<Admin, String> {
+    pub(super) fn connect(addresses: &[String], credentials: &Credentials) -> Result<Admin, String> {
         let mut failures = Vec::new();
         for address in addresses {
-            match open(address) {
-                Ok(stream) => return Ok(Admin { address: address.clone(), stream }),
+            match open(address, credentials) {
+                Ok(stream) => {
+                    let mut admin = Admin { address: address.clone(), stream };
+                    return credentials.sasl.iter().try_for_each(|password| admin.log_in(password)).map(|()| admin);
+                }
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
         Err(format!("No broker is reached ({}); see --bootstrap-server.", failures.join("; ")))
+    }
+
+    fn log_in(&mut self, Password { mechanism, user, password, is_token }: &Password) -> Result<(), String> {
+        self.ask(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, 1, |response| {
+            outcome(response.error_code, None)
+        })?;
+        let Mechanism::Scram(mechanism) = *mechanism else {
+            return self.token(format!("\0{user}\0{password}").into()).map(drop);
+        };
+        let mut nonce = [0; 16];
+        aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "The system gives no random numbers.")?;
+        let login = Login::new(mechanism, user, *is_token, &Uuid(nonce).to_string());
+        let stranger = format!("{} does not prove that it knows the password.", self.address);
+        let (last, verifier) = login.last(&self.token(login.first())?, password).ok_or(&stranger)?;
+        if self.token(last)? == verifier { Ok(()) } else { Err(stranger) }
+    }
+
+    fn token(&mut self, token: Vec<u8>) -> Result<Vec<u8>, String> {
+        self.ask(&SaslAuthenticateRequest { auth_bytes: token.into() }, 2, |response| {
+            outcome(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes.to_vec())
+        })
     }
 
     /// Gives what `read` makes of the answer.
@@ -106,8 +140,12 @@ impl Admin {
     ) -> Result<T, String> {
         let frame = request_frame(version, 0, Some("corelog"), request).map_err(|error| error.to_string())?;
         let answer = self.exchange(&frame.concat());
-        let failed =
-            |error: &dyn std::fmt::Display| format!("{} does not answer as a broker does: {error}.", self.address);
+        let failed = |error: &dyn std::fmt::Display| {
+            format!(
+                "{} does not answer as a broker does: {error}. A listener with TLS or SASL needs the right --command-config.",
+                self.address
+            )
+        };
         let answer = answer.map_err(|error| failed(&error))?;
         let mut decoder = Decoder::new(&answer);
         ResponseHeader::decode(&mut decoder, R::API_KEY, version).map_err(|error| failed(&error))?;
@@ -155,14 +193,16 @@ impl Admin {
     }
 }
 
-fn open(address: &str) -> io::Result<TcpStream> {
+fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>> {
     let mut result = Err(io::Error::other("it has no address"));
     for address in address.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_PATIENCE));
     }
     let stream = result?;
     stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
-    Ok(stream)
+    let Some(config) = &credentials.tls else { return Ok(Box::new(stream)) };
+    let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(ClientConnection::new(config.clone(), name).map_err(io::Error::other)?, stream)))
 }
 
 pub(super) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {

@@ -10,6 +10,7 @@ use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use serde::Serialize;
 
+use super::Bootstrap;
 use super::admin::{Admin, Quorum, outcome};
 
 /// The table names no more partitions than these.
@@ -58,8 +59,8 @@ struct Partition {
 
 type Nodes = BTreeMap<i32, Node>;
 
-pub(super) fn show(bootstrap: &[String], json: bool) -> Result<(), String> {
-    let (mut admin, mut status, mut nodes) = (Admin::connect(bootstrap)?, Status::default(), Nodes::new());
+pub(super) fn show(bootstrap: &Bootstrap, json: bool) -> Result<(), String> {
+    let (mut admin, mut status, mut nodes) = (bootstrap.connect()?, Status::default(), Nodes::new());
     status.add_brokers(&mut admin, &mut nodes)?;
     status.add_partitions(&mut admin, &mut nodes)?;
     status.count_under_min_isr(&mut admin)?;
@@ -68,7 +69,7 @@ pub(super) fn show(bootstrap: &[String], json: bool) -> Result<(), String> {
         Err(why) => eprintln!("corelog: the quorum is not known, and the rest may be old: {why}"),
     }
     for node in nodes.values_mut().filter(|node| node.state == "up") {
-        node.replica_lag = node.address.clone().and_then(|address| replica_lag(address).ok());
+        node.replica_lag = node.address.clone().and_then(|address| replica_lag(address, bootstrap).ok());
     }
     status.nodes = nodes.into_values().collect();
     let text = if json { serde_json::to_string(&status).expect("it has plain values") } else { status.table() };
@@ -77,12 +78,16 @@ pub(super) fn show(bootstrap: &[String], json: bool) -> Result<(), String> {
     Ok(())
 }
 
-fn replica_lag(address: String) -> Result<i64, String> {
-    Admin::connect(&[address])?.ask(&DescribeLogDirsRequest { topics: None }, 4, |response| {
-        outcome(response.error_code, None)?;
-        let replicas = response.results.iter().flat_map(|dir| &dir.topics).flat_map(|topic| &topic.partitions);
-        Ok(replicas.filter(|replica| !replica.is_future_key).map(|replica| replica.offset_lag).sum())
-    })
+fn replica_lag(address: String, bootstrap: &Bootstrap) -> Result<i64, String> {
+    Admin::connect(&[address], &bootstrap.credentials()?)?.ask(
+        &DescribeLogDirsRequest { topics: None },
+        4,
+        |response| {
+            outcome(response.error_code, None)?;
+            let replicas = response.results.iter().flat_map(|dir| &dir.topics).flat_map(|topic| &topic.partitions);
+            Ok(replicas.filter(|replica| !replica.is_future_key).map(|replica| replica.offset_lag).sum())
+        },
+    )
 }
 
 impl Status {

@@ -140,7 +140,7 @@ pub(crate) fn terminate(child: &Child) {
 /// The address of the line that ends the start.
 pub(crate) fn listening(log: &str) -> Option<SocketAddr> {
     let (_, rest) = log.split_once("listening on ")?;
-    rest.split_once(',')?.0.parse().ok()
+    rest.split_once([',', ' '])?.0.parse().ok()
 }
 
 /// Asks until there is an answer.

@@ -5,6 +5,9 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
+use corelog::security::stores::{Stores, read_text};
+use corelog::security::tls;
+use engine::link::trust::NODE_NAME;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use engine::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
 use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
@@ -16,6 +19,7 @@ use serde_json::Value;
 
 use crate::broker::{Folder, await_some, command, listening, terminate};
 use crate::client::{Client, TOPIC};
+use crate::security::{corelog, put};
 
 /// Nodes by their numbers, which are their ids unless flags say otherwise. Each has an address of its own, so that no port is fought for.
 struct Cluster {
@@ -62,7 +66,8 @@ impl Cluster {
     fn start(&mut self, number: u8, flags: &[&str]) {
         let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
         let mut command = command(&self.folders[number as usize]);
-        command.args(["--metrics", "off", "--listen", &self.of_clients(number).to_string()]).args(flags);
+        let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
+        command.args(["--metrics", "off", "--listen", &format!("{protocol}{}", self.of_clients(number))]).args(flags);
         if !flags.contains(&"--node-id") {
             command.args(["--node-id", &number.to_string()]);
         }
@@ -425,4 +430,48 @@ fn a_founding_whose_third_never_comes_is_begun_anew_with_two() {
     (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("it has one"));
     (0..2).for_each(|number| cluster.start(number, &[]));
     cluster.await_status(0, "a whole cluster", |status| is_whole(status) && status["nodes"][1]["id"] == 1);
+}
+
+#[test]
+fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
+    let (mut cluster, certs) = (Cluster::new(40, &[0, 1, 2]), Folder::new("cluster-certs"));
+    let nodes = (0..3).map(|number| format!("--node {}", cluster.of_clients(number).ip())).collect::<Vec<_>>();
+    corelog(&certs, &format!("cert . {} --client admin", nodes.join(" "))).expect("it makes them");
+    let path = |name: &str| certs.path(name).display().to_string();
+    for number in 0..3 {
+        let own = path(&format!("node-{}.pem", cluster.of_clients(number).ip()));
+        cluster.start(number, &["--tls-cert", &own, "--tls-ca", &path("ca.pem")]);
+    }
+    let status = format!("cluster status --json -b {} --command-config client-admin.properties", cluster.of_clients(0));
+    await_some("three nodes", || corelog(&certs, &status).ok().filter(|json| json.matches("\"up\"").count() == 3));
+    cluster.operate(0, &["status"]).expect_err("it shows nothing to who speaks no TLS");
+
+    let stores = Stores {
+        keys: read_text(&certs.path("client-admin.pem")).ok(),
+        password: None,
+        trusted: read_text(&certs.path("ca.pem")).ok(),
+    };
+    let config = tls::client_config(&stores).expect("they are right").into();
+    let mut client = rustls::ClientConnection::new(config, NODE_NAME.try_into().expect("a name")).expect("a session");
+    let mut socket =
+        std::net::TcpStream::connect_timeout(&cluster.address(0, 14_001), std::time::Duration::from_secs(60))
+            .expect("it listens");
+    client.complete_io(&mut socket).expect("the authority has signed it");
+    cluster.await_said(0, "lacks the name corelog-node");
+}
+
+#[test]
+fn nodes_replicate_under_a_shared_secret_and_take_in_none_with_another() {
+    let (mut cluster, secrets) = (Cluster::new(41, &[0, 1, 2]), Folder::new("cluster-secrets"));
+    let [right, other] = ["right", "other"].map(|name| {
+        put(&secrets, name, &name.repeat(8));
+        secrets.path(name).display().to_string()
+    });
+    (0..3).for_each(|number| cluster.start(number, &["--cluster-secret", &right]));
+    (0..3).for_each(|number| cluster.await_ready(number));
+    cluster.create_topic(&[0, 1, 2]);
+    cluster.produce(0, b"first");
+    cluster.start(3, &["--cluster-secret", &other]);
+    cluster.await_said(3, "do not take each other for nodes");
+    assert_eq!(listening(&cluster.log(3)), None);
 }

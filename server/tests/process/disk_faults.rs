@@ -5,6 +5,8 @@
 
 use std::fs;
 
+use engine::protocol::ErrorCode;
+
 use super::broker::{Broker, Ended, Folder, INJECTED};
 use super::client::Client;
 
@@ -21,6 +23,8 @@ fn value(number: usize) -> Vec<u8> {
 fn produce_until_the_end(client: &mut Client, most: usize) -> usize {
     for number in 0..most {
         match client.produce(&value(number)) {
+            // Between a failure and the end of the process.
+            Ok((code, _)) if code == ErrorCode::KafkaStorageError.code() => return number,
             Ok(answer) => assert_eq!(answer, (0, number as i64), "record {number}"),
             Err(_) => return number,
         }

@@ -16,3 +16,4 @@ mod log;
 mod look;
 mod metrics;
 mod refusals;
+mod security;

@@ -75,7 +75,7 @@ fn flags_without_sense_are_refused_with_a_remedy() {
     let folder = Folder::new("flags");
     let listen = ["--listen", "127.0.0.1:0"];
     let with = |flags: &[&'static str]| sentence(&folder, &[&listen[..], flags].concat());
-    assert_says(&sentence(&folder, &["--listen", "0.0.0.0:0"]), &["--insecure"]);
+    assert_says(&sentence(&folder, &["--listen", "0.0.0.0:0", "--advertise", "a:1"]), &["--insecure"]);
     assert_says(&with(&["--set", "num.partitions"]), &["--set", "KEY=VALUE"]);
     assert_says(&with(&["--set", "num.partitions=many"]), &["num.partitions"]);
     assert_says(&with(&["--config", "/nowhere/at/all.toml"]), &["/nowhere/at/all.toml"]);

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corelog::broker::{BrokerConfig, LISTENER, Shared};
+use corelog::broker::{BrokerConfig, Shared};
 use corelog::run;
+use corelog::security::listener::{ListenerConfig, Protocol};
+use corelog::security::node::{Security, SecurityConfig};
 use engine::accounts::{Accounts, Class as Memory};
 use engine::io::sim::{Faults, NodeId, World};
 use engine::limits::{
@@ -93,10 +95,11 @@ impl Cluster {
                 host: broker.address.ip().to_string(),
                 port,
             };
-            let endpoints = vec![endpoint(LISTENER, PORT), endpoint(CLUSTER_LISTENER, PORT + 1)];
+            let endpoints = vec![endpoint(broker.protocol().name(), PORT), endpoint(CLUSTER_LISTENER, PORT + 1)];
             broker.cluster.replace(Some(ClusterConfig {
                 controllers: listed.clone().collect(),
                 listen: for_nodes(broker),
+                trust: Default::default(),
                 endpoints,
                 controller_endpoint: None,
             }));
@@ -152,6 +155,11 @@ impl Broker {
         }
     }
 
+    /// That of the next life.
+    pub(crate) fn layout(&self) -> Layout {
+        self.layout.borrow().clone()
+    }
+
     /// The next lives have another layout: an operator may change it between any two.
     pub(crate) fn redraw(&self, layout: Layout) {
         *self.layout.borrow_mut() = layout;
@@ -179,6 +187,16 @@ impl Broker {
         self.start_again(shards, accept_loss);
     }
 
+    /// That of its listener, which its setting `listeners` names.
+    pub(crate) fn protocol(&self) -> Protocol {
+        self.layout
+            .borrow()
+            .settings
+            .get("listeners")
+            .and_then(|name| Protocol::named(name))
+            .unwrap_or(Protocol::Plaintext)
+    }
+
     /// The same, with the directories as they were.
     pub(crate) fn start_again(&self, shards: usize, accept_loss: bool) {
         self.ready.set(false);
@@ -200,14 +218,11 @@ impl Broker {
             cluster: self.cluster.borrow().clone(),
         };
         let mut mailboxes: Vec<_> = node_mailboxes(&node).into_iter().map(Some).collect();
-        let config = Arc::new(BrokerConfig {
-            node: Arc::new(node),
-            listen: self.address,
-            controller_listen: None,
-            advertised_host: self.address.ip().to_string(),
-            advertised_port: 0,
-            shared: Shared::default(),
-        });
+        let flags = SecurityConfig { is_insecure: true, ..Default::default() };
+        let security =
+            Security::new(&[ListenerConfig::new(self.protocol(), self.address)], &node.settings.static_configs, &flags);
+        let security = security.expect("a test sets what is valid");
+        let config = Arc::new(BrokerConfig { node: Arc::new(node), security, shared: Shared::default() });
         *self.life.borrow_mut() = Some(config.clone());
         self.watch.begin();
         self.world.start(self.broker, shards + 1, |io| {

@@ -1,15 +1,22 @@
 //! A client's end of a connection: Kafka's frames over the simulated network, with patience that ends.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine::io::{Instant, Io, Stream};
+use engine::protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
 use engine::protocol::{ApiKey, Decoder, Message, Request, ResponseHeader, next_frame, request_frame};
 use futures_lite::future;
 
 /// Longer than any request's own timeout: a broker that says nothing for so long has forgotten it.
 const PATIENCE: Duration = Duration::from_secs(20);
+
+thread_local! {
+    /// As whom connections on this thread log in by PLAIN when they are opened. The password is the name.
+    pub(crate) static USER: Cell<Option<&'static str>> = const { Cell::new(None) };
+}
 
 /// The connection is lost, or nothing came for too long: what was asked may have happened or not.
 #[derive(Debug)]
@@ -46,7 +53,14 @@ impl Answer {
 impl Connection {
     pub(crate) async fn open(io: &Io, address: SocketAddr, crashes: u64) -> Result<Connection, Lost> {
         let stream = io.connect(address).await.map_err(|_| Lost)?;
-        Ok(Connection { io: io.clone(), stream, arrived: BytesMut::new(), sent: 0, answered: 0, crashes })
+        let mut connection =
+            Connection { io: io.clone(), stream, arrived: BytesMut::new(), sent: 0, answered: 0, crashes };
+        if let Some(user) = USER.get() {
+            connection.ask(&SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1).await?;
+            let token = SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{user}").into_bytes().into() };
+            assert_eq!(connection.ask(&token, 2).await?.message::<SaslAuthenticateResponse<'_>>().error_code, 0);
+        }
+        Ok(connection)
     }
 
     pub(crate) fn now(&self) -> Instant {

@@ -35,6 +35,7 @@ pub(crate) fn live(seed: u64) -> Outcome {
         faults.clock_jump = 0.0;
     }
     let cluster = Cluster::new(world, faults, draw_layout(&mut chance), ready);
+    crate::guarded::prepare(&cluster);
     let shared = Shared::new(world, load, vec![cluster.address]);
     start(&shared, &cluster);
     let mut run = Run::new(cluster, shared, chance);

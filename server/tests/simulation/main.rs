@@ -14,7 +14,7 @@
 //! Uneven ones (`uneven.rs`) have idle beside hot partitions, bursts, hours of silence and clients that are a nuisance,
 //! and ask that others are answered soon.
 //!
-//! Clusters have workloads of their own (`replicated.rs`).
+//! Clusters have workloads of their own (`replicated.rs`), and so have SASL and ACLs (`secured.rs`, `guarded.rs`).
 //!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first and 100 of the second; `SEEDS=5000` more of
 //! them, from `SEED` on (0), on `THREADS` (2). `SEED=123 cargo test -p corelog --test simulation NAME` replays one of
@@ -29,6 +29,7 @@ mod cluster;
 mod connection;
 mod consumer;
 mod coordinators;
+mod guarded;
 mod injection;
 mod ledger;
 mod lives;
@@ -42,6 +43,7 @@ mod readers;
 mod reconciling;
 mod replicated;
 mod report;
+mod secured;
 mod seed;
 mod shared;
 mod transactions;
@@ -178,6 +180,24 @@ fn five_brokers_keep_what_they_acknowledge() {
 #[test]
 fn three_brokers_keep_transactions_and_offsets() {
     keeps_its_promises(MOVING_COORDINATORS, 12);
+}
+
+#[test]
+fn records_are_kept_over_sasl() {
+    let live = |seed| guarded::live(RECORDS.live, seed);
+    keeps_its_promises(Kind { test: "records_are_kept_over_sasl", live, ..RECORDS }, 16);
+}
+
+#[test]
+fn groups_and_transactions_hold_over_sasl() {
+    let live = |seed| guarded::live(COORDINATORS.live, seed);
+    keeps_its_promises(Kind { test: "groups_and_transactions_hold_over_sasl", live, ..COORDINATORS }, 8);
+}
+
+#[test]
+fn a_cluster_holds_over_sasl() {
+    let live = |seed| guarded::live(MOVING_COORDINATORS.live, seed);
+    keeps_its_promises(Kind { test: "a_cluster_holds_over_sasl", live, ..MOVING_COORDINATORS }, 2);
 }
 
 #[test]

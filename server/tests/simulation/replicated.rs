@@ -66,6 +66,7 @@ fn live(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     let mut faults = Faults::swarm(seed, false);
     crate::seed::draw_lacks(seed, &mut faults);
     let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| layout(&mut chance)).collect());
+    crate::guarded::prepare(&cluster);
     cluster.tie_together(*chance.pick(&[3, 3, count]));
     let topics: &[Topic] = match has_coordinators {
         true => &[Topic::Atomic, Topic::Kept],

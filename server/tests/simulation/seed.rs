@@ -93,6 +93,7 @@ pub(crate) fn live(seed: u64) -> Outcome {
         faults.clock_jump = 0.0;
     }
     let cluster = Cluster::new(seed, faults, layout, ready);
+    crate::guarded::prepare(&cluster);
     let clients = Clients::new(seed, load, cluster.address, damage);
     clients.start(&cluster.world.io(cluster.clients, 0));
     let mut run = Run::new(cluster, clients, chance);

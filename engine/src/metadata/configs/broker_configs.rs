@@ -6,6 +6,7 @@
 //! where a topic has none of its own.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::topic_configs::{self, TOPIC_CONFIGS};
@@ -33,6 +34,20 @@ const JMX_REPORTER: &str = "org.apache.kafka.common.metrics.JmxReporter";
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 /// The one value of `principal.builder.class`.
 const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
+
+/// The values of `sasl.server.callback.handler.class`: another one would judge credentials otherwise.
+const CALLBACK_HANDLERS: &[&str] = &[
+    "org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler",
+    "org.apache.kafka.common.security.plain.internals.PlainServerCallbackHandler",
+    "org.apache.kafka.common.security.scram.internals.ScramServerCallbackHandler",
+];
+/// Those of `sasl.oauthbearer.jwt.validator.class`.
+const JWT_VALIDATORS: &[&str] = &[
+    "org.apache.kafka.common.security.oauthbearer.BrokerJwtValidator",
+    "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
+];
+/// The mechanisms of SASL, as they stand in the names of configs.
+const MECHANISMS: [&str; 4] = ["plain.", "scram-sha-256.", "scram-sha-512.", "oauthbearer."];
 
 /// How many replicas must be in sync for a batch with acks=all.
 pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
@@ -72,11 +87,16 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
         Dynamic,
     ),
     def("compression.zstd.level", T::Int, Some("3"), V::Between(-131_072, 22), Dynamic),
+    def("connection.failed.authentication.delay.ms", T::Int, Some("100"), V::AtLeast(0), Fixed),
     def("connections.max.idle.ms", T::Long, Some("600000"), V::Any, Fixed),
+    def("connections.max.reauth.ms", T::Long, Some("0"), V::AtLeast(0), Fixed),
     def("controlled.shutdown.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("controller.quota.window.num", T::Int, Some("11"), V::AtLeast(1), Fixed),
     def("controller.quota.window.size.seconds", T::Int, Some("1"), V::AtLeast(1), Fixed),
     def("default.replication.factor", T::Int, Some("1"), V::AtLeast(1), Fixed),
+    def("delegation.token.expiry.time.ms", T::Long, Some("86400000"), V::AtLeast(1), Fixed),
+    def("delegation.token.max.lifetime.ms", T::Long, Some("604800000"), V::AtLeast(1), Fixed),
+    def("delegation.token.secret.key", T::Password, None, V::Any, Fixed),
     def("delete.records.purgatory.purge.interval.requests", T::Int, Some("1"), V::Any, Fixed),
     def("delete.topic.enable", T::Boolean, Some("true"), V::Any, Fixed),
     def("fetch.max.bytes", T::Int, Some("57671680"), V::AtLeast(1_024), Fixed),
@@ -234,7 +254,8 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("replica.socket.receive.buffer.bytes", T::Int, Some("65536"), V::Any, Fixed),
     def("replica.socket.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
     def("request.timeout.ms", T::Int, Some("30000"), V::Any, Fixed),
-    def("sasl.enabled.mechanisms", T::List, Some("GSSAPI"), V::Any, PerBroker),
+    def("sasl.enabled.mechanisms", T::List, Some("SCRAM-SHA-256,SCRAM-SHA-512"), V::Any, PerBroker),
+    def("sasl.jaas.config", T::Password, None, V::Any, Fixed),
     def("sasl.kerberos.kinit.cmd", T::String, Some("/usr/bin/kinit"), V::Any, PerBroker),
     def("sasl.kerberos.min.time.before.relogin", T::Long, Some("60000"), V::Any, PerBroker),
     def("sasl.kerberos.principal.to.local.rules", T::List, Some("DEFAULT"), V::Any, PerBroker),
@@ -246,6 +267,18 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("sasl.login.refresh.window.factor", T::Double, Some("0.8"), V::Any, PerBroker),
     def("sasl.login.refresh.window.jitter", T::Double, Some("0.05"), V::Any, PerBroker),
     def("sasl.mechanism.inter.broker.protocol", T::String, Some("GSSAPI"), V::Any, PerBroker),
+    def("sasl.oauthbearer.clock.skew.seconds", T::Int, Some("30"), V::AtLeast(0), Fixed),
+    def("sasl.oauthbearer.expected.audience", T::List, None, V::Any, Fixed),
+    def("sasl.oauthbearer.expected.issuer", T::String, None, V::Any, Fixed),
+    def("sasl.oauthbearer.jwks.endpoint.refresh.ms", T::Long, Some("3600000"), V::AtLeast(1), Fixed),
+    def("sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms", T::Long, Some("10000"), V::AtLeast(1), Fixed),
+    def("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", T::Long, Some("100"), V::AtLeast(1), Fixed),
+    def("sasl.oauthbearer.jwks.endpoint.url", T::String, None, V::Any, Fixed),
+    def("sasl.oauthbearer.jwt.validator.class", T::Class, None, V::OneOf(JWT_VALIDATORS), Fixed),
+    def("sasl.oauthbearer.scope.claim.name", T::String, Some("scope"), V::Any, Fixed),
+    def("sasl.oauthbearer.sub.claim.name", T::String, Some("sub"), V::Any, Fixed),
+    def("sasl.server.callback.handler.class", T::Class, None, V::OneOf(CALLBACK_HANDLERS), Fixed),
+    def("sasl.server.max.receive.size", T::Int, Some("524288"), V::AtLeast(1), Fixed),
     def("share.coordinator.append.linger.ms", T::Int, Some("5"), V::AtLeast(0), Fixed),
     def("share.coordinator.load.buffer.size", T::Int, Some("5242880"), V::AtLeast(1), Fixed),
     def("share.coordinator.snapshot.update.records.per.snapshot", T::Int, Some("500"), V::AtLeast(0), Fixed),
@@ -257,19 +290,31 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("share.coordinator.threads", T::Int, Some("1"), V::AtLeast(1), Fixed),
     def("share.coordinator.write.timeout.ms", T::Int, Some("5000"), V::AtLeast(1), Fixed),
     def("share.fetch.purgatory.purge.interval.requests", T::Int, Some("1000"), V::Any, Fixed),
+    def("socket.connection.setup.timeout.ms", T::Long, Some("10000"), V::AtLeast(1), Fixed),
     def("socket.listen.backlog.size", T::Int, Some("50"), V::AtLeast(1), Fixed),
     def("socket.receive.buffer.bytes", T::Int, Some("102400"), V::Any, Fixed),
     def("socket.request.max.bytes", T::Int, Some("104857600"), V::AtLeast(1), Fixed),
     def("socket.send.buffer.bytes", T::Int, Some("102400"), V::Any, Fixed),
+    def("ssl.allow.dn.changes", T::Boolean, Some("false"), V::Any, Fixed),
+    def("ssl.allow.san.changes", T::Boolean, Some("false"), V::Any, Fixed),
     def("ssl.cipher.suites", T::List, Some(""), V::Any, PerBroker),
     def("ssl.client.auth", T::String, Some("none"), V::OneOf(&["required", "requested", "none"]), PerBroker),
     def("ssl.enabled.protocols", T::List, Some("TLSv1.2,TLSv1.3"), V::Any, PerBroker),
     def("ssl.endpoint.identification.algorithm", T::String, Some("https"), V::Any, PerBroker),
+    def("ssl.key.password", T::Password, None, V::Any, PerBroker),
     def("ssl.keymanager.algorithm", T::String, Some("SunX509"), V::Any, PerBroker),
+    def("ssl.keystore.certificate.chain", T::Password, None, V::Any, PerBroker),
+    def("ssl.keystore.key", T::Password, None, V::Any, PerBroker),
+    def("ssl.keystore.location", T::String, None, V::Any, PerBroker),
+    def("ssl.keystore.type", T::String, Some("PEM"), V::Any, PerBroker),
+    def("ssl.principal.mapping.rules", T::String, Some("DEFAULT"), V::Any, Fixed),
     def("ssl.protocol", T::String, Some("TLSv1.3"), V::Any, PerBroker),
     def("ssl.provider", T::String, None, V::Any, PerBroker),
     def("ssl.secure.random.implementation", T::String, None, V::Any, PerBroker),
     def("ssl.trustmanager.algorithm", T::String, Some("PKIX"), V::Any, PerBroker),
+    def("ssl.truststore.certificates", T::Password, None, V::Any, PerBroker),
+    def("ssl.truststore.location", T::String, None, V::Any, PerBroker),
+    def("ssl.truststore.type", T::String, Some("PEM"), V::Any, PerBroker),
     def("super.users", T::String, Some(""), V::Any, Fixed),
     def("transaction.abort.timed.out.transaction.cleanup.interval.ms", T::Int, Some("10000"), V::AtLeast(1), Fixed),
     def("transaction.max.timeout.ms", T::Int, Some("900000"), V::AtLeast(1), Fixed),
@@ -305,10 +350,25 @@ pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
     find_in(BROKER_CONFIGS).or_else(|| find_in(INTERNAL_CONFIGS))
 }
 
-/// The name of a config that is set for one listener alone, `listener.name.<listener>.<config>`, without the listener.
-pub(crate) fn of_listener(name: &str) -> Option<&str> {
+/// The name of a config that is set for one listener alone, `listener.name.<listener>.[<mechanism>.]<config>`, without these.
+pub fn of_listener(name: &str) -> Option<&str> {
     let (_, config) = name.strip_prefix("listener.name.")?.split_once('.')?;
-    Some(config)
+    Some(MECHANISMS.iter().find_map(|mechanism| config.strip_prefix(mechanism)).unwrap_or(config))
+}
+
+/// Whether there is such a config, for all listeners or for one.
+pub fn is_known(name: &str) -> bool {
+    find_meant(name).is_some()
+}
+
+/// Whether its value is a password or a key.
+pub fn is_secret(name: &str) -> bool {
+    find_meant(name).is_some_and(|def| def.config.kind == T::Password)
+}
+
+/// Its value when nobody sets one.
+pub fn default_of(name: &str) -> Option<&'static str> {
+    find(name)?.config.default
 }
 
 /// The config that a name means, for all listeners or for one.
@@ -330,11 +390,8 @@ pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
 /// # Errors
 /// A sentence that names the first that is not.
 pub(crate) fn check(values: &BTreeMap<String, String>) -> Result<(), String> {
-    for name in values.keys() {
-        let def = find_meant(name).ok_or_else(|| format!("Unknown broker config name: {name}"))?;
-        if ["sasl.", "ssl."].iter().any(|kind| def.config.name.starts_with(kind)) {
-            return Err(format!("{name} cannot be set at a start: neither TLS nor SASL is served."));
-        }
+    if let Some(name) = values.keys().find(|name| !is_known(name)) {
+        return Err(format!("Unknown broker config name: {name}"));
     }
     check_dynamic(values)
 }
@@ -383,6 +440,7 @@ const NEEDED_ELEMENTS: &[(&str, Option<&str>)] = &[
 /// Checks what must hold between values of the static level.
 fn check_together(values: &BrokerValues<'_>) -> Result<(), String> {
     check_retention(values)?;
+    check_addresses(values)?;
     for (low, high) in IN_ORDER {
         if values.number(low) > values.number(high) {
             return Err(format!("{high} must be greater than or equal to {low}"));
@@ -414,6 +472,29 @@ pub(crate) fn check_retention(values: &BrokerValues<'_>) -> Result<(), String> {
     }
 }
 
+/// Some address may connect, and each that has a bound of its own is named by its digits.
+///
+/// # Errors
+/// The sentence that says what is wrong.
+pub(crate) fn check_addresses(values: &BrokerValues<'_>) -> Result<(), String> {
+    let overrides: Option<Vec<_>> = values.list("max.connections.per.ip.overrides").map(address_bound).collect();
+    match overrides
+        .ok_or("max.connections.per.ip.overrides must be a list of ADDRESS:NUMBER, with addresses and not names")?[..]
+    {
+        [] if values.number("max.connections.per.ip") == 0 => {
+            Err("max.connections.per.ip can be set to zero only if max.connections.per.ip.overrides property is set."
+                .to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn address_bound(entry: &str) -> Option<(IpAddr, u32)> {
+    let (address, most) = entry.rsplit_once(':')?;
+    let address = if address.trim() == "localhost" { "127.0.0.1" } else { address.trim().trim_matches(['[', ']']) };
+    Some((address.parse().ok()?, most.trim().parse().ok()?))
+}
+
 /// Checks values of a dynamic level: those that the table has, as [`check`] does.
 ///
 /// # Errors
@@ -438,12 +519,19 @@ fn check_as_topic_config(name: &str, value: &str) -> Result<(), String> {
 }
 
 /// What this broker was started with. Shared by all cores.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default)]
 pub struct Settings {
     /// This broker's id.
     pub node_id: i32,
     /// The static level, under Kafka's names; checked.
     pub static_configs: BTreeMap<String, String>,
+}
+
+impl std::fmt::Debug for Settings {
+    /// Without the values: some are secrets.
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Settings").field("node_id", &self.node_id).finish_non_exhaustive()
+    }
 }
 
 impl Settings {
@@ -553,12 +641,24 @@ impl<'a> BrokerValues<'a> {
         text.parse().expect("values are checked before they are kept")
     }
 
-    /// A bound in force on the connections of the one listener: its own or that of all listeners, whichever is less.
-    pub fn listener_bound(&self, name: &str) -> i64 {
-        let own = format!("listener.name.plaintext.{name}");
+    /// All that is set, at whichever level.
+    pub fn all_set(&self) -> BTreeMap<String, String> {
+        self.levels.iter().rev().flatten().flat_map(|level| level.values.clone()).collect()
+    }
+
+    /// A bound in force on the connections of a listener: its own or that of all listeners, whichever is less.
+    pub fn listener_bound(&self, listener: &str, name: &str) -> i64 {
+        let own = format!("listener.name.{}.{name}", listener.to_ascii_lowercase());
         let own = self.levels().find_map(|level| level.values.get(&own));
         let own = own.map(|value| value.trim().parse().expect("values are checked before they are kept"));
         own.unwrap_or(i64::MAX).min(self.number(name))
+    }
+
+    /// How many connections that address may have.
+    pub fn connections_of(&self, address: IpAddr) -> i64 {
+        let own =
+            self.list("max.connections.per.ip.overrides").filter_map(address_bound).find(|(of, _)| *of == address);
+        own.map_or_else(|| self.number("max.connections.per.ip"), |(_, most)| most.into())
     }
 
     /// The value in force of a config that is a number, if the table has it and it has a value.
@@ -628,7 +728,7 @@ mod tests {
             assert!(refused(&format!("log.retention.{unit}"), "0").contains("must be unlimited (-1) or"));
         }
         refused("no.such.config", "1");
-        refused("sasl.enabled.mechanisms", "PLAIN");
+        refused("listener.name.a.plain.sasl.server.callback.handler.class", "com.example.Mine");
     }
 
     #[test]

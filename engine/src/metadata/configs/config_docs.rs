@@ -33,7 +33,15 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "The codec in which batches are stored: producer keeps the producer's own, any other recompresses those that differ.",
     ),
     ("compression.zstd.level", "The level at which batches are recompressed with Zstandard."),
+    (
+        "connection.failed.authentication.delay.ms",
+        "How long a failed authentication waits for its answer and the end of its connection.",
+    ),
     ("connections.max.idle.ms", "How long a connection may be silent until it is closed."),
+    (
+        "connections.max.reauth.ms",
+        "After so long a client has to authenticate again, or its next request ends its connection; 0 for never.",
+    ),
     ("consumer.heartbeat.interval.ms", "How often members of this consumer group report that they live."),
     (
         "consumer.session.timeout.ms",
@@ -46,6 +54,12 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "How long each window is over which the rate of topic changes is measured.",
     ),
     ("default.replication.factor", "How many replicas a topic gets that does not say."),
+    ("delegation.token.expiry.time.ms", "How long a delegation token lives without being renewed."),
+    ("delegation.token.max.lifetime.ms", "How long a delegation token lives at most."),
+    (
+        "delegation.token.secret.key",
+        "What delegation tokens are made from, the same on all brokers; without it there are none.",
+    ),
     ("delete.retention.ms", "How long tombstones stay once compaction has seen them."),
     ("delete.topic.enable", "Whether topics may be deleted."),
     (
@@ -138,6 +152,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("leader.imbalance.check.interval.seconds", "How often partitions go back to their preferred leaders."),
     ("leader.replication.throttled.rate", "How fast this broker sends throttled replicas, in bytes a second."),
     ("leader.replication.throttled.replicas", "The replicas whose fetching is throttled at their leaders."),
+    ("listener.security.protocol.map", "Which security protocol each listener speaks."),
     ("listeners", "Where this broker listens."),
     ("log.cleaner.backoff.ms", "How long compaction rests when there is nothing to compact."),
     (
@@ -183,6 +198,8 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("max.compaction.lag.ms", "How old an uncompacted record may become."),
     ("max.connection.creation.rate", "How many connections are accepted in a second."),
     ("max.connections", "How many connections may be open."),
+    ("max.connections.per.ip", "How many connections one address may have open."),
+    ("max.connections.per.ip.overrides", "Other numbers of connections for single addresses."),
     ("max.incremental.fetch.session.cache.slots", "How many fetch sessions are kept."),
     ("max.message.bytes", "The largest batch that is taken, as it is stored, with its header."),
     ("max.request.partition.size.limit", "How many partitions an answer to DescribeTopicPartitions holds."),
@@ -229,6 +246,32 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "retention.time",
         "From when retention.ms counts: received is when the broker took the record, or its own timestamp if that is later and not in the future; record is its own timestamp, as in Kafka.",
     ),
+    ("sasl.enabled.mechanisms", "The SASL mechanisms that clients may choose."),
+    ("sasl.jaas.config", "For a listener and PLAIN: its users, each as user_NAME=\"PASSWORD\"."),
+    (
+        "sasl.oauthbearer.clock.skew.seconds",
+        "By how much the clocks of this broker and of who issues tokens may differ.",
+    ),
+    ("sasl.oauthbearer.expected.audience", "A token has to be for one of these."),
+    ("sasl.oauthbearer.expected.issuer", "A token has to be from this one."),
+    ("sasl.oauthbearer.jwks.endpoint.refresh.ms", "How often the keys that sign tokens are fetched again."),
+    (
+        "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
+        "The longest pause after a fetch of those keys has failed.",
+    ),
+    ("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", "The first pause after a fetch of those keys has failed."),
+    (
+        "sasl.oauthbearer.jwks.endpoint.url",
+        "Where the keys that sign tokens are: https, a file, or http on this machine. Without it every token is refused.",
+    ),
+    (
+        "sasl.oauthbearer.jwt.validator.class",
+        "What checks tokens. Here they are checked whichever of Kafka's is named.",
+    ),
+    ("sasl.oauthbearer.scope.claim.name", "The claim of a token that has its scope."),
+    ("sasl.oauthbearer.sub.claim.name", "The claim of a token that has its principal."),
+    ("sasl.server.callback.handler.class", "What checks credentials: one of Kafka's own."),
+    ("sasl.server.max.receive.size", "The largest request before a client has authenticated by SASL, in bytes."),
     ("segment.bytes", "The size at which a segment is closed and the next begun."),
     ("segment.index.bytes", "The largest index of a segment."),
     ("segment.jitter.ms", "The most that is taken at random off a segment's greatest age."),
@@ -268,7 +311,28 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "How long a member of this share group holds records that it has not acknowledged.",
     ),
     ("share.session.timeout.ms", "How long a member of this share group may be silent until it is taken for gone."),
+    ("socket.connection.setup.timeout.ms", "How long a new connection may take for TLS and SASL together."),
     ("socket.request.max.bytes", "The largest request that is read."),
+    ("ssl.allow.dn.changes", "Whether a key store that is set while the broker runs may have another subject."),
+    (
+        "ssl.allow.san.changes",
+        "Whether a key store that is set while the broker runs may lack names that the old one has.",
+    ),
+    ("ssl.cipher.suites", "The TLS ciphers that may be used."),
+    ("ssl.client.auth", "Whether TLS clients must, may or need not show a certificate."),
+    ("ssl.enabled.protocols", "The versions of TLS that may be used."),
+    ("ssl.key.password", "The password of the key in the key store."),
+    ("ssl.keystore.certificate.chain", "This broker's certificate and those that have signed it, as PEM."),
+    ("ssl.keystore.key", "This broker's key, as PEM."),
+    ("ssl.keystore.location", "A file with this broker's key and certificates, as PEM. It is looked at every 10 s."),
+    ("ssl.keystore.type", "The format of the key store: PEM."),
+    ("ssl.principal.mapping.rules", "How the subject of a client's certificate becomes its principal."),
+    ("ssl.truststore.certificates", "Who may sign the certificates of clients, as PEM."),
+    (
+        "ssl.truststore.location",
+        "A file with who may sign the certificates of clients, as PEM. It is looked at every 10 s.",
+    ),
+    ("ssl.truststore.type", "The format of the trust store: PEM."),
     ("super.users", "The principals that may do everything, separated by semicolons."),
     ("transaction.max.timeout.ms", "The longest time-out that a transactional producer may ask for."),
     (
@@ -310,7 +374,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("group.streams.num.standby.replicas", "The standby replicas of a streams group's tasks."),
     ("index.interval.bytes", "How many bytes of a log lie between two entries of its index."),
     ("interval.ms", "How often clients send the metrics of this subscription."),
-    ("listener.security.protocol.map", "Which security protocol each listener speaks."),
     ("local.retention.bytes", "How much of a tiered partition stays on this disk."),
     ("local.retention.ms", "How long records of a tiered partition stay on this disk."),
     ("log.cleaner.io.buffer.load.factor", "How full compaction's table of keys may be."),
@@ -328,8 +391,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("log.preallocate", "Whether a segment's file gets its whole size at once, for topics that do not say."),
     ("log.segment.delete.delay.ms", "How long the file of a deleted segment stays, for topics that do not say."),
     ("match", "Which clients this subscription is for: patterns of what they say of themselves."),
-    ("max.connections.per.ip", "How many connections one address may have open."),
-    ("max.connections.per.ip.overrides", "Other numbers of connections for single addresses."),
     ("metric.reporters", "Classes that are told of figures. This broker shows its own over HTTP."),
     ("metrics", "The metrics of this subscription, by the beginnings of their names."),
     ("num.io.threads", "Threads that serve requests."),
@@ -364,7 +425,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("replica.socket.receive.buffer.bytes", "The receive buffer of a follower's connection."),
     ("replica.socket.timeout.ms", "How long a follower waits for its leader's answer."),
     ("request.timeout.ms", "How long this broker waits for answers of others."),
-    ("sasl.enabled.mechanisms", "The SASL mechanisms that clients may choose."),
     ("sasl.kerberos.kinit.cmd", "The command that gets a Kerberos ticket."),
     ("sasl.kerberos.min.time.before.relogin", "How long to wait between two Kerberos logins."),
     ("sasl.kerberos.principal.to.local.rules", "How Kerberos principals become short names."),
@@ -389,9 +449,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("socket.listen.backlog.size", "How many connections may wait to be accepted."),
     ("socket.receive.buffer.bytes", "The kernel's buffer for what a connection receives."),
     ("socket.send.buffer.bytes", "The kernel's buffer for what a connection sends."),
-    ("ssl.cipher.suites", "The TLS ciphers that may be used."),
-    ("ssl.client.auth", "Whether TLS clients must, may or need not show a certificate."),
-    ("ssl.enabled.protocols", "The versions of TLS that may be used."),
     ("ssl.endpoint.identification.algorithm", "How the name in a TLS peer's certificate is checked."),
     ("ssl.keymanager.algorithm", "The algorithm of the manager of TLS keys."),
     ("ssl.protocol", "The version of TLS that is preferred."),
@@ -413,6 +470,11 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("transaction.state.log.min.isr", "How many replicas of the topic of transactions must be in sync."),
     ("transaction.two.phase.commit.enable", "Whether transactions may be prepared by a coordinator outside."),
 ];
+
+/// Whether the config of that name does anything here.
+pub fn acts(name: &str) -> bool {
+    ACTING.binary_search_by_key(&name, |(name, _)| *name).is_ok()
+}
 
 /// What the config of that name is for; `None` if there is no such config.
 pub fn documentation(name: &str) -> Option<Cow<'static, str>> {

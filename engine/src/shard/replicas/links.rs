@@ -298,7 +298,7 @@ impl Shard {
             to_shards: target.shards,
         };
         let opening = Opening { to: link.broker, channel: Channel::Shards(route) };
-        let stream = Closing(connection::open(&self.io, &target.address, own, opening).await?);
+        let stream = Closing(connection::open(&self.io, &self.cluster().trust, &target.address, own, opening).await?);
         let send = async {
             self.probe_all(link).await;
             or(self.send_from_memory(link), self.send_from_segments(link)).await

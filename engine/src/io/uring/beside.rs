@@ -1,10 +1,11 @@
-//! Looking up host names, which blocks, and so is done on a thread of its own.
+//! What blocks, and so is done on a thread of its own: above all looking up host names.
 //!
 //! A name server that is silent keeps a look-up for long. So all who want one name share one, and none keeps other names waiting.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::mpsc::TryRecvError;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -19,6 +20,21 @@ type Answer = Arc<OnceLock<io::Result<Vec<SocketAddr>>>>;
 fn under_way() -> MutexGuard<'static, BTreeMap<String, Answer>> {
     static UNDER_WAY: Mutex<BTreeMap<String, Answer>> = Mutex::new(BTreeMap::new());
     UNDER_WAY.lock().expect("no holder of the lock panics")
+}
+
+/// See [`Io::beside`].
+pub(in crate::io) async fn beside<T: Send + 'static>(
+    io: &Io,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let (done, outcome) = std::sync::mpsc::channel();
+    super::spawn_beside("beside", None, move || drop(done.send(work())))?;
+    loop {
+        match outcome.try_recv() {
+            Err(TryRecvError::Empty) => io.sleep(PAUSE).await,
+            outcome => return outcome.map_err(io::Error::other),
+        }
+    }
 }
 
 /// See [`Io::resolve`].

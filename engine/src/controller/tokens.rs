@@ -1,0 +1,62 @@
+//! Delegation tokens: which records their making and their ends become.
+//!
+//! The invariant: a token that has ended never serves again. Who may do what to one is for the broker that is asked.
+
+use super::Context;
+use crate::metadata::records::MetadataRecord;
+use crate::metadata::tokens::{DelegationToken, Tokens};
+use crate::protocol::{ErrorCode, Refusal};
+
+/// Whoever has authenticated may ask for tokens, and they share their memory with the ACLs: so all tokens leave half of it.
+const PART_OF_SETTINGS: usize = 2;
+/// And those that one user has asked for leave most of that half to others.
+const PART_OF_TOKENS: usize = 8;
+
+/// Those that have expired go with it: only new ones can make them more.
+pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &DelegationToken) -> Result<(), Refusal> {
+    let (mut of_requester, mut bytes) = (token.bytes(), token.bytes());
+    for (id, old) in &context.image.tokens {
+        context.pace.spend(1).await;
+        if old.expiry_ms <= token.issue_ms {
+            context.records.push(MetadataRecord::DelegationToken { id: id.clone(), token: None });
+        } else {
+            of_requester += if old.requester == token.requester { old.bytes() } else { 0 };
+            bytes += old.bytes();
+        }
+    }
+    let most = context.most.setting_bytes / PART_OF_SETTINGS;
+    if of_requester > most / PART_OF_TOKENS || bytes > most {
+        return Err(Refusal::new(ErrorCode::PolicyViolation, "There are too many delegation tokens."));
+    }
+    context.records.push(MetadataRecord::DelegationToken { id: id.to_owned(), token: Some(token.clone().into()) });
+    Ok(())
+}
+
+/// See [`super::ControllerRequest::EndDelegationToken`].
+pub(super) fn end(tokens: &Tokens, id: &str, expiry_ms: i64, now_ms: i64) -> Result<MetadataRecord, Refusal> {
+    let token = tokens.get(id).ok_or(Refusal::plain(ErrorCode::DelegationTokenNotFound))?;
+    let token = match expiry_ms.min(token.max_ms) {
+        _ if expiry_ms <= now_ms => None,
+        _ if token.expiry_ms <= now_ms => return Err(Refusal::plain(ErrorCode::DelegationTokenExpired)),
+        expiry_ms => Some(DelegationToken { expiry_ms, ..token.clone() }.into()),
+    };
+    Ok(MetadataRecord::DelegationToken { id: id.to_owned(), token })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_renewed_while_it_lives_and_up_to_its_greatest_age() {
+        let tokens = Tokens::default().insert("a".to_owned(), DelegationToken::ending_at(50));
+        let ends = |id, expiry_ms, now_ms| match end(&tokens, id, expiry_ms, now_ms) {
+            Ok(MetadataRecord::DelegationToken { token, .. }) => Ok(token.map(|token| token.expiry_ms)),
+            other => Err(other.expect_err("it is about a token").error),
+        };
+        assert_eq!((ends("a", 70, 49), ends("a", 700, 49)), (Ok(Some(70)), Ok(Some(100))));
+        assert_eq!((ends("a", 49, 49), ends("a", 60, 60)), (Ok(None), Ok(None)));
+        assert_eq!(ends("a", 70, 50), Err(ErrorCode::DelegationTokenExpired));
+        assert_eq!(ends("b", 70, 49), Err(ErrorCode::DelegationTokenNotFound));
+    }
+}

@@ -1,0 +1,171 @@
+//! Administrative changes: each that a client asks for goes through here, and so into the audit.
+//!
+//! The invariant: a line has what was asked for and what came of it, and never a password, a key, or a config that may be one.
+
+use std::iter::once;
+
+use engine::controller::{ConfigResource, ControllerReply, ControllerRequest};
+use engine::metadata::acls::AclBinding;
+use engine::metadata::configs::broker_configs;
+use engine::protocol::{ErrorCode, Refusal};
+use serde_json::{Value, json};
+
+use crate::broker::Broker;
+use crate::call::Call;
+use crate::limits::AUDIT_LINES_OF_REQUEST;
+use crate::security::audit::{Event, listed};
+
+/// Asks the controller for the client of a call; `None` if the node stops.
+pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
+    let what = broker.audit.is_on().then(|| listed(items(&request), AUDIT_LINES_OF_REQUEST));
+    let reply = broker.core.controller(request).await;
+    if let Some(what) = what {
+        write(broker, call, what, reply.as_ref().map_or(vec![ErrorCode::RequestTimedOut], errors));
+    }
+    reply
+}
+
+/// Notes a change that is not the controller's matter: each item with the code that it is answered with.
+pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (String, i16)>) {
+    if broker.audit.is_on() {
+        let mut errors = Vec::new();
+        let items = items
+            .into_iter()
+            .map(|(item, code)| (item, ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError)));
+        // What is denied has its line, of a kind that anybody can flood.
+        let items = items.filter(|(_, error)| !error.name().ends_with("AUTHORIZATION_FAILED")).map(|(item, error)| {
+            errors.push(error);
+            item
+        });
+        let what = listed(items, AUDIT_LINES_OF_REQUEST);
+        write(broker, call, what, errors);
+    }
+}
+
+/// A line for each list, all with the request's results in the order of its answer.
+fn write(broker: &Broker, call: &Call, lists: Vec<Vec<String>>, errors: Vec<ErrorCode>) {
+    // What has timed out may still be done.
+    let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
+    let event = if may_be_done { Event::Change } else { Event::Refused };
+    let result: Value = match errors.iter().all(|error| *error == ErrorCode::None) {
+        true => "done".into(),
+        false => listed(errors.iter().map(|error| error.name().to_owned()), 1).concat().into(),
+    };
+    for what in lists {
+        broker.audit.note(
+            event,
+            &call.client.who(),
+            || json!({ "api": call.api_key.name(), "what": what, "result": result }),
+        );
+    }
+}
+
+/// What a request changes; nothing if it only asks whether it could.
+fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
+    use ControllerRequest as R;
+    match request {
+        R::CreateTopics { topics, validate_only: false } => Box::new(topics.iter().map(|topic| topic.name.clone())),
+        R::DeleteTopics(topics) => {
+            Box::new(topics.iter().map(|topic| topic.name.clone().unwrap_or_else(|| topic.id.to_string())))
+        }
+        R::CreatePartitions { topics, validate_only: false } => {
+            Box::new(topics.iter().map(|it| format!("{} to {}", it.name, it.count)))
+        }
+        R::IncrementalAlterConfigs { resources, validate_only: false } => {
+            Box::new(resources.iter().flat_map(|(resource, changes)| {
+                changes
+                    .iter()
+                    .map(move |change| config(resource, &change.name, change.operation, change.value.as_deref()))
+            }))
+        }
+        R::AlterConfigs { resources, validate_only: false } => {
+            Box::new(resources.iter().flat_map(|(resource, settings)| {
+                let set = settings.iter().map(move |(name, value)| config(resource, name, 0, value.as_deref()));
+                once(format!("{resource:?}: all configs are replaced")).chain(set)
+            }))
+        }
+        R::ElectLeaders { kind, partitions } => {
+            Box::new(partitions.iter().map(move |(topic, index)| format!("{topic}-{index}: {kind:?}")))
+        }
+        R::Reassign { wishes, .. } => {
+            Box::new(wishes.iter().map(|it| format!("{}-{} to {:?}", it.topic, it.partition, it.replicas)))
+        }
+        R::UnregisterBroker(id) | R::AddVoter(id, _) | R::RemoveVoter(id, _) => Box::new(once(format!("node {id}"))),
+        R::CreateAcls(bindings) => Box::new(bindings.iter().map(acl)),
+        R::DeleteAcls(filters) => Box::new(filters.iter().map(|filter| format!("{filter:?}"))),
+        R::AlterClientQuotas { alterations, validate_only: false } => {
+            Box::new(alterations.iter().map(|it| format!("{:?}: {:?}", it.entity, it.values)))
+        }
+        R::AlterUserScramCredentials(alterations) => Box::new(alterations.iter().map(|it| {
+            format!("{} {} for mechanism {}", if it.secret.is_some() { "set" } else { "delete" }, it.user, it.mechanism)
+        })),
+        R::CreateDelegationToken(id, token) => Box::new(once(format!("{id} for {}", token.owner))),
+        R::EndDelegationToken { id, expiry_ms, .. } => Box::new(once(format!("{id} until {expiry_ms}"))),
+        R::UpdateFeatures { updates, validate_only: false } => {
+            Box::new(updates.iter().map(|it| format!("{} to {}", it.name, it.level)))
+        }
+        R::CreateTopics { .. }
+        | R::CreatePartitions { .. }
+        | R::IncrementalAlterConfigs { .. }
+        | R::AlterConfigs { .. }
+        | R::AlterClientQuotas { .. }
+        | R::UpdateFeatures { .. } => Box::new(std::iter::empty()),
+        R::AllocateProducerIds { .. }
+        | R::RegisterBroker(_)
+        | R::JoinCluster(_)
+        | R::FenceBrokers(_)
+        | R::UnfenceBrokers(_)
+        | R::AlterPartitions(_)
+        | R::Rebalance
+        | R::Tend
+        | R::Introduce(_)
+        | R::BeginScram { .. }
+        | R::DescribeQuorum => unreachable!("that is no change that a client asks for"),
+    }
+}
+
+fn config(resource: &ConfigResource, name: &str, operation: i8, value: Option<&str>) -> String {
+    let is_plain = match resource {
+        ConfigResource::Broker(_) => broker_configs::is_known(name) && !broker_configs::is_secret(name),
+        _ => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
+    };
+    let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");
+    let value = value.map(|value| format!("={}", if is_plain { value } else { "[hidden]" }));
+    format!("{resource:?}: {operation} {name}{}", value.unwrap_or_default())
+}
+
+fn acl(AclBinding { resource, rule }: &AclBinding) -> String {
+    let (permission, operation, kind, pattern) = (rule.permission, rule.operation, resource.kind, resource.pattern);
+    format!(
+        "{permission:?} {} from {} {operation:?} on {kind:?} {pattern:?} {}",
+        rule.principal, rule.host, resource.name
+    )
+}
+
+fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
+    use ControllerReply as R;
+    fn error<T>(result: &Result<T, Refusal>) -> ErrorCode {
+        result.as_ref().map_or_else(|refusal| refusal.error, |_| ErrorCode::None)
+    }
+    match reply {
+        R::CreateTopics(topics) => topics.iter().map(|topic| error(&topic.result)).collect(),
+        R::DeleteTopics(topics) => topics.iter().map(|topic| error(&topic.result)).collect(),
+        R::CreatePartitions(results) | R::AlterUserScramCredentials(results) => {
+            results.iter().map(|(_, it)| error(it)).collect()
+        }
+        R::AlterConfigs(results) => results.iter().map(|(_, it)| error(it)).collect(),
+        R::Partitions(results) | R::CreateAcls(results) | R::AlterClientQuotas(results) => {
+            results.iter().map(error).collect()
+        }
+        R::DeleteAcls(results) => results.iter().map(error).collect(),
+        R::Done(result) | R::UpdateFeatures(result) => vec![error(result)],
+        R::AllocateProducerIds(_)
+        | R::RegisterBroker(_)
+        | R::JoinCluster(_)
+        | R::Pending(_)
+        | R::AlterPartitions(_)
+        | R::DescribeQuorum(_) => {
+            unreachable!("that answers no change that a client asks for")
+        }
+    }
+}

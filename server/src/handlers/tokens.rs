@@ -1,0 +1,238 @@
+//! Delegation tokens (KIP-48, KIP-373): passwords for a while, by which others act as their owner.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use engine::controller::ControllerRequest;
+use engine::controller::scram::SaltedPassword;
+use engine::io::Pace;
+use engine::metadata::scram::{ScramCredential, ScramMechanism};
+use engine::metadata::tokens::DelegationToken;
+use engine::protocol::messages::create_delegation_token::{
+    CreateDelegationTokenRequest, CreateDelegationTokenResponse,
+};
+use engine::protocol::messages::describe_delegation_token::{
+    DescribeDelegationTokenRequest, DescribeDelegationTokenResponse, DescribedDelegationToken,
+    DescribedDelegationTokenRenewer,
+};
+use engine::protocol::messages::expire_delegation_token::{
+    ExpireDelegationTokenRequest, ExpireDelegationTokenResponse,
+};
+use engine::protocol::messages::renew_delegation_token::{RenewDelegationTokenRequest, RenewDelegationTokenResponse};
+use engine::protocol::{ErrorCode, Str};
+
+use super::cluster::have_done;
+use super::turn_to_tell;
+use crate::access::{allows, authorize};
+use crate::authorizer::{Operation, Resource};
+use crate::broker::Broker;
+use crate::call::{Answer, Call, HangUp};
+use crate::client::ANONYMOUS;
+use crate::security::sasl::scram;
+use crate::security::tokens::{self, TokenKey};
+
+/// The one type of principals that there is.
+const USER: &str = "User";
+/// The most renewers of a token.
+const MOST_RENEWERS: usize = 100;
+/// The most that their names and the owner's have together, in bytes: each renewal writes them again.
+const NAMES_BYTES: usize = 4 << 10;
+/// What it costs to show a token (see [`Pace`]).
+const TOKEN_COST: usize = 10;
+
+/// Tokens are for who has shown to be somebody by something else.
+fn key<'b>(broker: &'b Broker, call: &Call) -> Result<&'b TokenKey, ErrorCode> {
+    if call.client.user() == ANONYMOUS || call.client.is_by_token() {
+        return Err(ErrorCode::DelegationTokenRequestNotAllowed);
+    }
+    broker.config.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
+}
+
+/// A principal's type and name.
+fn parts(principal: &str) -> (Str<'_>, Str<'_>) {
+    let (kind, name) = principal.split_once(':').unwrap_or_default();
+    (Str::Borrowed(kind), Str::Borrowed(name))
+}
+
+/// Makes a token.
+///
+/// # Errors
+/// If the request cannot be read, or the node stops.
+pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+    let request: CreateDelegationTokenRequest<'_> = call.decode()?;
+    let requester = call.client.subject().principal;
+    let (kind, name) = match request.owner_principal_name.as_deref().filter(|name| !name.is_empty()) {
+        Some(name) => (Str::Borrowed(request.owner_principal_type.as_deref().unwrap_or_default()), Str::Borrowed(name)),
+        None => parts(requester),
+    };
+    let (token_requester_principal_type, token_requester_principal_name) = parts(requester);
+    let refusal = CreateDelegationTokenResponse {
+        principal_type: kind.clone(),
+        principal_name: name.clone(),
+        token_requester_principal_type,
+        token_requester_principal_name,
+        issue_timestamp_ms: -1,
+        expiry_timestamp_ms: -1,
+        max_timestamp_ms: -1,
+        ..Default::default()
+    };
+    let owner = format!("{kind}:{name}");
+    let names_bytes = owner.len() + request.renewers.iter().map(|it| it.principal_name.len()).sum::<usize>();
+    let key = key(broker, call).and_then(|key| match () {
+        () if owner != requester
+            && authorize(broker, call, Operation::CreateTokens, Resource::User(&owner)).is_err() =>
+        {
+            Err(ErrorCode::DelegationTokenAuthorizationFailed)
+        }
+        () if &*kind != USER || request.renewers.iter().any(|renewer| &*renewer.principal_type != USER) => {
+            Err(ErrorCode::InvalidPrincipalType)
+        }
+        () if request.renewers.len() > MOST_RENEWERS || names_bytes > NAMES_BYTES => Err(ErrorCode::InvalidRequest),
+        () => Ok(key),
+    });
+    let key = match key {
+        Ok(key) => key,
+        Err(error) => return call.answer(&CreateDelegationTokenResponse { error_code: error.code(), ..refusal }),
+    };
+    let io = broker.io();
+    let id = BASE64_URL_SAFE_NO_PAD.encode([io.random_u64(), io.random_u64()].map(u64::to_le_bytes).concat());
+    let (hmac, issue_ms) = (key.hmac(&id), io.wall_clock_ms());
+    let max_ms = issue_ms
+        + Some(request.max_lifetime_ms).filter(|ms| *ms > 0).map_or(key.lifetime_ms, |ms| ms.min(key.lifetime_ms));
+    let expiry_ms = max_ms.min(issue_ms + key.period_ms);
+    let token = DelegationToken {
+        owner,
+        requester: requester.to_owned(),
+        renewers: request.renewers.iter().map(|renewer| format!("{USER}:{}", renewer.principal_name)).collect(),
+        issue_ms,
+        expiry_ms,
+        max_ms,
+        digest: tokens::digest(&hmac),
+        credentials: [
+            credential(broker, ScramMechanism::Sha256, &hmac).await,
+            credential(broker, ScramMechanism::Sha512, &hmac).await,
+        ],
+    };
+    call.answer(&match have_done(broker, call, ControllerRequest::CreateDelegationToken(id.clone(), token.into()))
+        .await?
+    {
+        Err(refused) => CreateDelegationTokenResponse { error_code: refused.error.code(), ..refusal },
+        Ok(()) => CreateDelegationTokenResponse {
+            issue_timestamp_ms: issue_ms,
+            expiry_timestamp_ms: expiry_ms,
+            max_timestamp_ms: max_ms,
+            token_id: id.into(),
+            hmac: hmac.into(),
+            ..refusal
+        },
+    })
+}
+
+/// It takes a millisecond or two, and so has a turn of its own.
+async fn credential(broker: &Broker, mechanism: ScramMechanism, hmac: &[u8]) -> ScramCredential {
+    broker.io().yield_now().await;
+    let SaltedPassword { iterations, salt, salted_password } =
+        scram::salted(mechanism, &tokens::password(hmac), &|| broker.io().random_u64());
+    ScramCredential::new(mechanism, &salt, &salted_password, iterations)
+}
+
+/// Lets a token live longer.
+///
+/// # Errors
+/// If the request cannot be read, or the node stops.
+pub async fn renew(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+    let request: RenewDelegationTokenRequest<'_> = call.decode()?;
+    let period_ms = |key: &TokenKey| {
+        if request.renew_period_ms > 0 { request.renew_period_ms.min(key.period_ms) } else { key.period_ms }
+    };
+    let (error_code, expiry_timestamp_ms) = end(broker, call, &request.hmac, period_ms).await?;
+    call.answer(&RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
+}
+
+/// Ends a token, now or later.
+///
+/// # Errors
+/// If the request cannot be read, or the node stops.
+pub async fn expire(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+    let request: ExpireDelegationTokenRequest<'_> = call.decode()?;
+    let (error_code, expiry_timestamp_ms) =
+        end(broker, call, &request.hmac, |_| request.expiry_time_period_ms.max(0)).await?;
+    call.answer(&ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
+}
+
+/// Has the token of that HMAC end so many milliseconds from now. Gives the error's code, and the end.
+async fn end(
+    broker: &Broker,
+    call: &Call,
+    hmac: &[u8],
+    period_ms: impl Fn(&TokenKey) -> i64,
+) -> Result<(i16, i64), HangUp> {
+    let refused = |error: ErrorCode| Ok((error.code(), -1));
+    let key = match key(broker, call) {
+        Ok(key) => key,
+        Err(error) => return refused(error),
+    };
+    let (image, digest, now_ms) = (broker.image(), tokens::digest(hmac), broker.io().wall_clock_ms());
+    let Some((id, token)) = image.tokens.iter().find(|(_, token)| token.digest == digest) else {
+        return refused(ErrorCode::DelegationTokenNotFound);
+    };
+    if !token.is_of(call.client.subject().principal) {
+        return refused(ErrorCode::DelegationTokenOwnerMismatch);
+    }
+    let expiry_ms = now_ms.saturating_add(period_ms(key));
+    match have_done(broker, call, ControllerRequest::EndDelegationToken { id: id.clone(), expiry_ms, now_ms }).await? {
+        Ok(()) => Ok((ErrorCode::None.code(), expiry_ms.min(token.max_ms))),
+        Err(refusal) => refused(refusal.error),
+    }
+}
+
+/// Shows tokens, with their HMACs.
+///
+/// # Errors
+/// If the request cannot be read.
+pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+    let request: DescribeDelegationTokenRequest<'_> = call.decode()?;
+    let key = match key(broker, call) {
+        Ok(key) => key,
+        Err(error) => {
+            return call.answer(&DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() });
+        }
+    };
+    let _turn = turn_to_tell(broker).await;
+    let owners = request
+        .owners
+        .as_ref()
+        .map(|owners| owners.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)));
+    let owners: Option<std::collections::BTreeSet<String>> = owners.map(Iterator::collect);
+    let (image, pace, now_ms, mut shown) =
+        (broker.image(), Pace::new(broker.io()), broker.io().wall_clock_ms(), Vec::new());
+    for (id, token) in &image.tokens {
+        pace.spend(TOKEN_COST).await;
+        let is_asked_for =
+            owners.as_ref().is_none_or(|owners| token.principals().any(|principal| owners.contains(principal)));
+        let may_see = || {
+            token.is_of(call.client.subject().principal)
+                || allows(broker, call, Operation::Describe, Resource::DelegationToken(id))
+                || allows(broker, call, Operation::DescribeTokens, Resource::User(&token.owner))
+        };
+        if is_asked_for && token.expiry_ms > now_ms && may_see() && key.has_made(id, token) {
+            shown.push(described(id, token, key));
+        }
+    }
+    call.answer(&DescribeDelegationTokenResponse { tokens: shown, ..Default::default() })
+}
+
+fn described<'t>(id: &'t str, token: &'t DelegationToken, key: &TokenKey) -> DescribedDelegationToken<'t> {
+    let ((principal_type, principal_name), requester) = (parts(&token.owner), parts(&token.requester));
+    let renewer = |(principal_type, principal_name)| DescribedDelegationTokenRenewer { principal_type, principal_name };
+    DescribedDelegationToken {
+        principal_type,
+        principal_name,
+        token_requester_principal_type: requester.0,
+        token_requester_principal_name: requester.1,
+        issue_timestamp: token.issue_ms,
+        expiry_timestamp: token.expiry_ms,
+        max_timestamp: token.max_ms,
+        token_id: Str::Borrowed(id),
+        hmac: key.hmac(id).into(),
+        renewers: token.renewers.iter().map(|it| renewer(parts(it))).collect(),
+    }
+}

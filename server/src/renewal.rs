@@ -1,0 +1,186 @@
+//! Keeps what a node shows and believes up to date while it runs: its stores, and the keys that sign tokens.
+//!
+//! Tasks of the first core, which have files read and servers asked beside it. The invariant: what cannot be renewed stays as it is,
+//! and that is said once.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::controller::scram::ScramAlteration;
+use engine::controller::{ControllerReply, ControllerRequest};
+use engine::io::{Class, Io};
+use engine::metadata::scram::{ScramMechanism, Secret};
+
+use crate::broker::Broker;
+use crate::limits;
+use crate::security::listener::Listener;
+use crate::security::sasl::jwks::Jwks;
+use crate::security::sasl::scram;
+use crate::security::scope::Configs;
+
+/// Does what has to be done before the first client comes, and has the rest done from then on.
+///
+/// # Errors
+/// Why a store cannot be read, or the first users are not taken.
+pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
+    let (io, security) = (broker.io(), &broker.config.security);
+    if security.all_tls().next().is_some() {
+        // Else it would believe again whom the stores of its start do, and those that were set since do not.
+        let (config, configs) = (broker.config.clone(), configs_in_force(broker));
+        let read = move || config.security.all_tls().try_for_each(|tls| tls.reload(&configs).map(drop));
+        let read = io.beside(read).await.unwrap_or_else(|error| Err(error.to_string()));
+        read.map_err(|why| {
+            format!("A store that was set while this broker ran is of no use: {why}. Put it right, and start again.")
+        })?;
+        let mut stores = Stores::default();
+        stores.reload(broker).await;
+        io.spawn(Class::Background, stores.watch(broker.clone()));
+    }
+    for listener in security.listeners.iter().filter(|listener| jwks(listener).is_some()) {
+        let fetched = fetch(io, listener).await;
+        io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), fetched));
+    }
+    begin_scram(broker).await
+}
+
+/// The stores as they were last read.
+#[derive(Default)]
+struct Stores {
+    configs: Configs,
+    complaints: Vec<String>,
+}
+
+impl Stores {
+    async fn watch(mut self, broker: Rc<Broker>) {
+        let (mut offset, mut next_look) = (broker.image().offset, broker.io().now() + limits::STORES_INTERVAL);
+        loop {
+            broker.io().sleep(limits::JANITOR_INTERVAL).await;
+            let is_new = std::mem::replace(&mut offset, broker.image().offset) != offset
+                && configs_in_force(&broker) != self.configs;
+            if is_new || broker.io().now() >= next_look {
+                next_look = broker.io().now() + limits::STORES_INTERVAL;
+                self.reload(&broker).await;
+            }
+        }
+    }
+
+    async fn reload(&mut self, broker: &Broker) {
+        self.configs = configs_in_force(broker);
+        let complaints = reload(broker).await;
+        complaints
+            .iter()
+            .filter(|it| !self.complaints.contains(it))
+            .for_each(|complaint| tracing::warn!("{complaint}"));
+        self.complaints = complaints;
+    }
+}
+
+/// See [`crate::security::node::Security::configs_in_force`].
+pub fn configs_in_force(broker: &Broker) -> Configs {
+    broker.config.security.configs_in_force(&broker.image().broker_values(broker.settings()))
+}
+
+/// Reads all stores again; gives what is wrong with them.
+pub async fn reload(broker: &Broker) -> Vec<String> {
+    let (config, configs, now_s) =
+        (broker.config.clone(), configs_in_force(broker), broker.io().wall_clock_ms() / 1000);
+    let work = move || {
+        let mut complaints = Vec::new();
+        for tls in config.security.all_tls() {
+            let name = tls.listener();
+            match tls.reload(&configs) {
+                Ok(true) => tracing::info!("the listener {name} has new certificates"),
+                Ok(false) => {}
+                Err(why) => complaints.push(format!("the listener {name} keeps its old certificates: {why}")),
+            }
+            match tls.expiry_s().map(|expiry_s| (expiry_s - now_s).div_euclid(86_400)) {
+                Some(..0) => complaints.push(format!("the certificate of the listener {name} has expired")),
+                Some(days @ ..limits::EXPIRY_WARNING_DAYS) => {
+                    complaints
+                        .push(format!("the certificate of the listener {name} expires within {} day(s)", days + 1));
+                }
+                _ => {}
+            }
+        }
+        complaints
+    };
+    broker
+        .io()
+        .beside(work)
+        .await
+        .unwrap_or_else(|error| vec![format!("certificates cannot be looked at now: {error}")])
+}
+
+fn jwks(listener: &Listener) -> Option<&Jwks> {
+    Some(&listener.sasl.as_ref()?.validator.as_ref()?.jwks)
+}
+
+async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
+    let listener = listener.clone();
+    io.beside(move || jwks(&listener).map_or(Ok(()), Jwks::fetch)).await.unwrap_or_else(|error| Err(error.to_string()))
+}
+
+/// `fetched` is how the first fetch went.
+async fn refresh_keys(io: Io, listener: Arc<Listener>, mut fetched: Result<(), String>) {
+    let (keys, mut failures) = (jwks(&listener).expect("it has keys"), 0);
+    let refresh = if keys.is_file() { keys.refresh.min(limits::STORES_INTERVAL) } else { keys.refresh };
+    loop {
+        if let (Err(why), 0) = (&fetched, failures) {
+            tracing::warn!(
+                "the listener {} goes on with the keys for tokens that it has: {why}",
+                listener.config.name()
+            );
+        }
+        failures = if fetched.is_ok() { 0 } else { failures + 1 };
+        if failures > 0 {
+            io.sleep(keys.backoff.0.saturating_mul(2u32.saturating_pow(failures - 1)).min(keys.backoff.1)).await;
+        } else {
+            let due = io.now() + refresh;
+            // A stranger can wish for it, and so there is a pause in any case.
+            while io.now() < due {
+                io.sleep(limits::JWKS_PAUSE.min(refresh)).await;
+                if keys.take_wish() {
+                    break;
+                }
+            }
+        }
+        fetched = fetch(&io, &listener).await;
+    }
+}
+
+/// Has the metadata hold what SCRAM needs. Without a controller it waits for one.
+async fn begin_scram(broker: &Broker) -> Result<(), String> {
+    let (security, random) = (&broker.config.security, || broker.io().random_u64());
+    let has_scram = security.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram());
+    let users = if broker.image().scram.is_empty() { &security.first_users[..] } else { &[] };
+    if users.len() < security.first_users.len() {
+        tracing::info!("--scram-users is not read into a cluster that has users; change them by kafka-configs");
+    }
+    if users.is_empty() && !(has_scram && broker.image().scram_secret.0.is_empty()) {
+        return Ok(());
+    }
+    let mut first = Vec::new();
+    for (user, password) in users {
+        for mechanism in [ScramMechanism::Sha256, ScramMechanism::Sha512] {
+            let secret = Some(scram::salted(mechanism, password, &random));
+            first.push(ScramAlteration { user: user.clone(), mechanism: mechanism.code(), secret });
+            broker.io().yield_now().await;
+        }
+    }
+    let request =
+        ControllerRequest::BeginScram { secret: Secret((0..4).flat_map(|_| random().to_le_bytes()).collect()), first };
+    loop {
+        match broker.core.controller(request.clone()).await {
+            Some(ControllerReply::Done(Err(refusal))) if refusal.error.retriable() => {
+                broker.io().sleep(limits::JANITOR_INTERVAL).await
+            }
+            Some(ControllerReply::Done(Err(refusal))) => {
+                return Err(format!(
+                    "The users of --scram-users are refused: {}",
+                    refusal.message.as_deref().unwrap_or(refusal.error.name())
+                ));
+            }
+            _ => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The audit: a line of JSON for each failed authentication, denied operation and administrative change.
+//!
+//! The invariant: a core never waits for it, a line is bounded, and a flood of one kind of event takes no lines from another. What is
+//! left out is counted in a line of its own. Those who call it give it no secrets.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::sync::mpsc::SyncSender;
+
+use engine::io::Io;
+use serde_json::{Value, json};
+
+use crate::limits;
+
+/// What has happened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// TLS or SASL has not let a client in.
+    AuthenticationFailed,
+    /// The ACLs have not let it do something.
+    Denied,
+    /// It has asked for a change that it may ask for.
+    Change,
+    /// Nothing has come of that. Anybody can ask for what cannot be done, which must take no lines from changes.
+    Refused,
+}
+
+impl Event {
+    const ALL: [Event; 4] = [Event::AuthenticationFailed, Event::Denied, Event::Change, Event::Refused];
+
+    fn name(self) -> &'static str {
+        match self {
+            Event::AuthenticationFailed => "authentication_failed",
+            Event::Denied => "denied",
+            Event::Change => "change",
+            Event::Refused => "change_refused",
+        }
+    }
+
+    /// Changes are of those who may make them, and matter most.
+    fn lines_a_second(self) -> u32 {
+        if self == Event::Change { 10 * limits::AUDIT_LINES_A_SECOND } else { limits::AUDIT_LINES_A_SECOND }
+    }
+}
+
+/// To whom it has happened.
+pub struct Who<'a> {
+    /// `User:name`; of a failed authentication that for which it was tried, if there is such a one.
+    pub principal: Option<&'a str>,
+    /// From where.
+    pub peer: SocketAddr,
+    /// By which listener.
+    pub listener: &'a str,
+}
+
+/// The audit on one core.
+pub struct Audit {
+    io: Io,
+    /// `None` if there is no audit.
+    lines: Option<SyncSender<String>>,
+    /// By kind of event: lines written in this second, and those left out.
+    counts: [(Cell<u32>, Cell<u64>); Event::ALL.len()],
+}
+
+impl Audit {
+    /// One that sends its lines there.
+    pub fn new(io: &Io, lines: Option<SyncSender<String>>) -> Audit {
+        Audit { io: io.clone(), lines, counts: Default::default() }
+    }
+
+    /// Whether anybody reads it.
+    pub fn is_on(&self) -> bool {
+        self.lines.is_some()
+    }
+
+    /// Writes a line with the fields of the object that `what` gives.
+    pub fn note(&self, event: Event, who: &Who<'_>, what: impl FnOnce() -> Value) {
+        let (written, missing) = &self.counts[event as usize];
+        let line = || {
+            let mut line = what();
+            line["principal"] = who.principal.map(short).into();
+            (line["peer"], line["listener"]) = (who.peer.to_string().into(), who.listener.into());
+            line
+        };
+        match written.get() < event.lines_a_second() {
+            _ if !self.is_on() => {}
+            true if self.send(event.name(), line()) => written.set(written.get() + 1),
+            _ => missing.set(missing.get() + 1),
+        }
+    }
+
+    /// To be called each second.
+    pub fn tick(&self) {
+        for (event, (written, missing)) in Event::ALL.iter().zip(&self.counts) {
+            written.set(0);
+            if missing.get() > 0 && self.send("missing", json!({ "of": event.name(), "lines": missing.get() })) {
+                missing.set(0);
+            }
+        }
+    }
+
+    fn send(&self, event: &str, mut line: Value) -> bool {
+        (line["time_ms"], line["event"]) = (self.io.wall_clock_ms().into(), event.into());
+        self.lines.as_ref().is_some_and(|lines| lines.try_send(format!("{line}\n")).is_ok())
+    }
+}
+
+/// As much as a line has of a text that a client has chosen.
+pub fn short(text: &str) -> &str {
+    &text[..text.floor_char_boundary(limits::AUDIT_TEXT_BYTES)]
+}
+
+/// These in lists of which each fits a line. Beyond so many lists the last says how many more there are.
+pub fn listed(items: impl IntoIterator<Item = String>, most: usize) -> Vec<Vec<String>> {
+    let (mut items, mut lists, mut bytes) = (items.into_iter(), Vec::<Vec<String>>::new(), limits::AUDIT_LIST_BYTES);
+    while let Some(item) = items.next() {
+        if bytes >= limits::AUDIT_LIST_BYTES && lists.len() < most {
+            lists.push(Vec::new());
+            bytes = 0;
+        }
+        let list = lists.last_mut().expect("there may be one");
+        if bytes >= limits::AUDIT_LIST_BYTES {
+            list.push(format!("and {} more", 1 + items.count()));
+            break;
+        }
+        bytes += short(&item).len() + "\"\",".len();
+        list.push(short(&item).to_owned());
+    }
+    lists
+}

@@ -1,0 +1,182 @@
+//! From the subject of a certificate to the name of a user (`ssl.principal.mapping.rules`, KIP-371).
+
+use std::fmt::Write;
+
+use regex_automata::meta::Regex;
+use regex_automata::util::captures::Captures;
+use x509_parser::prelude::{AttributeTypeAndValue, X509Name};
+
+/// The attributes that have a keyword in RFC 2253; Java writes all others by number, with their values in hex.
+const KEYWORDS: [(&str, &str); 9] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
+];
+
+/// As Java's `X500Principal.getName`: ACLs that were written for Kafka have it so.
+pub fn distinguished_name(name: &X509Name<'_>) -> String {
+    let mut parts: Vec<String> =
+        name.iter().map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
+    parts.reverse();
+    parts.join(",")
+}
+
+fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let number = attribute.attr_type().to_id_string();
+    let keyword = KEYWORDS.iter().find(|(known, _)| *known == number).map(|(_, keyword)| *keyword);
+    if let (Some(keyword), Ok(text)) = (keyword, attribute.as_str()) {
+        return format!("{keyword}={}", escaped(text));
+    }
+    let value = attribute.attr_value();
+    let length = match value.data.len() {
+        short @ ..0x80 => format!("{short:02x}"),
+        longer @ ..0x100 => format!("81{longer:02x}"),
+        long => format!("82{long:04x}"),
+    };
+    let head = format!("{}=#{:02x}{length}", keyword.unwrap_or(&number), value.tag().0);
+    value.data.iter().fold(head, |mut text, byte| {
+        write!(text, "{byte:02x}").expect("a string takes all");
+        text
+    })
+}
+
+fn escaped(text: &str) -> String {
+    let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
+    let escape = |(at, c): (usize, char)| match c {
+        '\0' => "\\00".to_owned(),
+        _ if ",=+<>#;\"\\".contains(c) || !inner.contains(&at) => format!("\\{c}"),
+        _ => c.to_string(),
+    };
+    text.char_indices().map(escape).collect()
+}
+
+/// Rules, of which the first that matches holds.
+pub struct Rules(Vec<Rule>);
+
+enum Rule {
+    Default,
+    Replace { pattern: Regex, replacement: String, fold: fn(&str) -> String },
+}
+
+impl Rules {
+    /// Reads `RULE:pattern/replacement/[L|U]` and `DEFAULT`, with commas between.
+    ///
+    /// # Errors
+    /// Which is no rule.
+    pub fn parse(mut text: &str) -> Result<Rules, String> {
+        let mut rules = Vec::new();
+        while !text.trim().is_empty() {
+            let rule;
+            (rule, text) = Rule::parse(text.trim()).ok_or_else(|| {
+                format!(
+                    "ssl.principal.mapping.rules has no rule at \"{text}\"; write RULE:^CN=([^,]+).*$/$1/L or DEFAULT"
+                )
+            })?;
+            rules.push(rule);
+        }
+        Ok(Rules(rules))
+    }
+
+    /// The user of a subject; `None` if no rule gives it a name.
+    pub fn user(&self, subject: &str) -> Option<String> {
+        self.0.iter().find_map(|rule| rule.apply(subject)).filter(|user| !user.is_empty())
+    }
+}
+
+impl Rule {
+    /// The first of `text`, and what follows it.
+    fn parse(text: &str) -> Option<(Rule, &str)> {
+        let tail = |text| str::split_once(text, ',').unwrap_or((text, ""));
+        let Some(text) = text.strip_prefix("RULE:") else {
+            let (word, rest) = tail(text);
+            return (word.trim() == "DEFAULT").then_some((Rule::Default, rest));
+        };
+        let (pattern, text) = up_to_slash(text)?;
+        let (replacement, text) = up_to_slash(text)?;
+        let (case, rest) = tail(text);
+        let fold = match case.trim() {
+            "" => str::to_owned,
+            "L" => str::to_lowercase,
+            "U" => str::to_uppercase,
+            _ => return None,
+        };
+        let pattern = Regex::new(&format!("^(?:{pattern})$")).ok()?;
+        Some((Rule::Replace { pattern, replacement: replacement.to_owned(), fold }, rest))
+    }
+
+    fn apply(&self, subject: &str) -> Option<String> {
+        let Rule::Replace { pattern, replacement, fold } = self else { return Some(subject.to_owned()) };
+        let mut groups = pattern.create_captures();
+        pattern.captures(subject, &mut groups);
+        groups.is_match().then(|| fold(&expand(replacement, subject, &groups)))
+    }
+}
+
+fn up_to_slash(text: &str) -> Option<(&str, &str)> {
+    let mut is_escaped = false;
+    text.split_once(|c| {
+        let ends = c == '/' && !is_escaped;
+        is_escaped = c == '\\' && !is_escaped;
+        ends
+    })
+}
+
+/// As Java does: `$1` is a group whatever letter follows, `${name}` one with a name, and a backslash takes the next sign as it is.
+fn expand(replacement: &str, subject: &str, groups: &Captures) -> String {
+    let (mut text, mut chars) = (String::new(), replacement.chars().peekable());
+    while let Some(c) = chars.next() {
+        if c == '$' && chars.next_if_eq(&'{').is_some() {
+            let name: String = chars.by_ref().take_while(|c| *c != '}').collect();
+            text.push_str(groups.get_group_by_name(&name).map_or("", |span| &subject[span]));
+            continue;
+        }
+        let digit = |next: Option<&char>| Some(next?.to_digit(10)? as usize);
+        let mut group = None;
+        while let Some(longer) = digit(chars.peek()).filter(|_| c == '$').map(|digit| 10 * group.unwrap_or(0) + digit) {
+            if longer >= groups.group_len() {
+                break;
+            }
+            group = Some(longer);
+            chars.next();
+        }
+        match group {
+            Some(group) => text.push_str(groups.get_group(group).map_or("", |span| &subject[span])),
+            None if c == '\\' => text.extend(chars.next()),
+            None => text.push(c),
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_rule_that_matches_all_of_a_subject_names_its_user() {
+        let rules = r"RULE:^CN=([^,]+),OU=A,.*$/$1/U, RULE:CN=(\d+)\.(.*?),OU=a\/b/$2x$1\/$10$7/L,RULE:CN=none//";
+        let (strict, lax) = (Rules::parse(rules), Rules::parse(&format!("{rules},DEFAULT")));
+        let (strict, lax) = (strict.expect("rules"), lax.expect("rules"));
+        assert_eq!(strict.user("CN=bob,OU=A,O=x").as_deref(), Some("BOB"));
+        assert_eq!(strict.user("CN=1.Prod,OU=a/b").as_deref(), Some("prodx1/10$7"));
+        assert_eq!((strict.user("CN=1.Prod,OU=a/b,O=x"), lax.user("CN=none"), lax.user("")), (None, None, None));
+        assert_eq!(lax.user("CN=other").as_deref(), Some("CN=other"));
+        let named = Rules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("a rule");
+        assert_eq!(named.user("CN=a,O=x").as_deref(), Some("a-a"));
+        for wrong in ["RULE:a/b", "RULE:(/b/", "RULE:a/b/X", "default", "DEFAULT,,DEFAULT"] {
+            assert!(Rules::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn no_value_passes_for_two_attributes() {
+        assert_eq!(escaped("a,OU=Admins"), r"a\,OU\=Admins");
+        assert_eq!(escaped(" É x\0 "), r"\ É x\00\ ");
+    }
+}

@@ -1,0 +1,140 @@
+//! OAUTHBEARER (RFC 7628) with signed JSON Web Tokens (RFC 7519), checked as RFC 8725 asks.
+//!
+//! The invariant: no claim is looked at before a published key has verified the token, by an algorithm that this key is for. A token
+//! has no say in where keys come from.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use serde_json::{Map, Value};
+
+use super::jwks::Jwks;
+use super::{Failure, Identity, Mechanism, Step, gs2};
+use crate::security::scope::Scope;
+
+/// All that a client is told of a token that is refused.
+const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
+/// The longest token, in bytes: those with hundreds of groups have a quarter of it.
+const TOKEN_BYTES: usize = 64 << 10;
+/// The longest name of a user, in bytes: its connection keeps it.
+const USER_BYTES: usize = 1 << 10;
+
+/// What checks the tokens of a listener.
+pub struct Validator {
+    /// The keys that sign them.
+    pub jwks: Jwks,
+    issuer: Option<String>,
+    audiences: Vec<String>,
+    skew_ms: i64,
+    user_claim: String,
+    scope_claim: String,
+}
+
+impl Validator {
+    /// `None` if nobody has said where the keys are.
+    pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Validator>, String> {
+        let Some(jwks) = Jwks::new(scope)? else {
+            tracing::warn!("OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token is refused");
+            return Ok(None);
+        };
+        let text = |name| scope.text(name).map(str::to_owned);
+        let audiences: Vec<String> =
+            scope.list("sasl.oauthbearer.expected.audience").into_iter().map(str::to_owned).collect();
+        if audiences.is_empty() {
+            tracing::warn!("sasl.oauthbearer.expected.audience is not set: tokens for any other service are taken too");
+        }
+        Ok(Some(Validator {
+            jwks,
+            issuer: text("sasl.oauthbearer.expected.issuer"),
+            audiences,
+            skew_ms: scope.number("sasl.oauthbearer.clock.skew.seconds") as i64 * 1000,
+            user_claim: text("sasl.oauthbearer.sub.claim.name").unwrap_or_default(),
+            scope_claim: text("sasl.oauthbearer.scope.claim.name").unwrap_or_default(),
+        }))
+    }
+
+    fn validate(&self, token: &str, now_ms: i64) -> Result<Identity, &'static str> {
+        let malformed = "the token is no signed JWT";
+        let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES).ok_or(malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(malformed)?;
+        let header = object(header).ok_or(malformed)?;
+        if header.contains_key("crit") {
+            return Err("the token has a critical extension");
+        }
+        let algorithm = header.get("alg").and_then(Value::as_str).ok_or(malformed)?;
+        let key_id = header.get("kid").map(|id| id.as_str().ok_or(malformed)).transpose()?;
+        self.jwks.verify(key_id, algorithm, signed, signature)?;
+        self.believe(&object(claims).ok_or(malformed)?, now_ms)
+    }
+
+    fn believe(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Identity, &'static str> {
+        let time_ms = |name| claims.get(name).map(|seconds| seconds.as_f64().map(|seconds| (seconds * 1000.0) as i64));
+        let (expiry_ms, issue_ms) =
+            time_ms("exp").flatten().zip(time_ms("iat").flatten()).ok_or("the token lacks exp or iat")?;
+        let last_ms = expiry_ms.saturating_add(self.skew_ms);
+        let is_audience = |audience: &Value| self.audiences.iter().any(|own| audience == own);
+        let is_for_this = |audience: &Value| {
+            audience.as_array().map_or_else(|| is_audience(audience), |all| all.iter().any(is_audience))
+        };
+        // Kafka trims it: whoever could call himself "admin " would be admin.
+        let user = claims.get(&self.user_claim).and_then(Value::as_str).filter(|user| user.trim() == *user);
+        match user.filter(|user| (1..=USER_BYTES).contains(&user.len())) {
+            _ if last_ms <= now_ms || expiry_ms <= issue_ms => Err("the token has expired"),
+            _ if time_ms("nbf").is_some_and(|ms| ms.is_none_or(|ms| ms > now_ms + self.skew_ms)) => {
+                Err("the token is not valid yet")
+            }
+            _ if self.issuer.as_ref().is_some_and(|own| claims.get("iss").is_none_or(|issuer| issuer != own)) => {
+                Err("the token is of another issuer")
+            }
+            _ if !self.audiences.is_empty() && !claims.get("aud").is_some_and(is_for_this) => {
+                Err("the token is for another audience")
+            }
+            _ if claims.get(&self.scope_claim).is_some_and(|scope| !scope.is_string() && !scope.is_array()) => {
+                Err("the token's scope is malformed")
+            }
+            None => Err("the token names nobody"),
+            // One that only the skew lets in has a session for what is left of that.
+            Some(user) => Ok(Identity {
+                expiry_ms: Some(if expiry_ms > now_ms { expiry_ms } else { last_ms }),
+                ..Identity::of(user)
+            }),
+        }
+    }
+}
+
+/// Judges a client's initial response.
+pub(super) fn judge(message: &[u8], validator: Option<&Validator>, now_ms: i64) -> Result<Step, Failure> {
+    let (as_whom, token) =
+        parse(message).ok_or_else(|| Failure::invalid(Mechanism::OAuthBearer, "its message is malformed"))?;
+    let identity = match validator
+        .ok_or("the listener has no keys for tokens")
+        .and_then(|validator| validator.validate(token, now_ms))
+    {
+        Ok(identity) => identity,
+        Err(reason) => return Ok(Step::Doomed(Failure::new(INVALID_TOKEN, reason))),
+    };
+    let Some(other) = as_whom.filter(|id| *id != identity.user) else { return Ok(Step::Done(Vec::new(), identity)) };
+    let message = format!(
+        "Authentication failed: Client requested an authorization id ({other:.USER_BYTES$}) that is different from the token's principal name ({})",
+        identity.user
+    );
+    Err(Failure { user: Some(identity.user), ..Failure::new(message, "it asks to act as another") })
+}
+
+/// The authorization id and the token. Extensions are passed over.
+fn parse(message: &[u8]) -> Option<(Option<String>, &str)> {
+    let (as_whom, pairs) = gs2(str::from_utf8(message).ok()?)?;
+    let mut auth = None;
+    for pair in pairs.strip_prefix('\x01')?.strip_suffix("\x01\x01")?.split('\x01') {
+        let (key, value) = pair
+            .split_once('=')
+            .filter(|(key, _)| !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphabetic()))?;
+        if key == "auth" && auth.replace(value).is_some() {
+            return None;
+        }
+    }
+    let (scheme, token) = auth?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some((as_whom, token.trim_start_matches(' ')))
+}
+
+fn object(part: &str) -> Option<Map<String, Value>> {
+    serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(part).ok()?).ok()
+}

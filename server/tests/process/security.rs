@@ -1,0 +1,107 @@
+//! What a node refuses to start with, and what `corelog cert` and `--command-config` do together.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use crate::broker::{Broker, Folder, await_some, command};
+
+/// What the command says; on its output if it succeeds.
+pub(crate) fn corelog(folder: &Folder, words: &str) -> Result<String, String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_corelog"))
+        .current_dir(folder.path(""))
+        .args(words.split(' '))
+        .output()
+        .expect("it runs");
+    let text = |bytes| String::from_utf8(bytes).expect("text");
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a test makes the files of a process")]
+pub(crate) fn put(folder: &Folder, name: &str, text: &str) {
+    fs::write(folder.path(name), text).expect("the folder is writable");
+}
+
+fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
+    let mut command = command(folder);
+    command.current_dir(folder.path("")).args(flags.split(' '));
+    if !flags.contains("--metrics ") {
+        command.args(["--metrics", "off"]);
+    }
+    Broker::spawn(folder, &mut command).map_err(|ended| ended.log)
+}
+
+#[test]
+fn nothing_is_open_by_accident() {
+    let folder = Folder::new("security-refusals");
+    corelog(&folder, "cert . --node a --client admin").expect("it makes them");
+    put(&folder, "short", "secret");
+    put(&folder, "store.p12", "0\u{82}");
+    put(&folder, "tls.properties", "controller.quorum.voters=1@127.0.0.1:2\nsecurity.inter.broker.protocol=SSL");
+    put(&folder, "provider.properties", "delegation.token.secret.key=${vault:/a:key}");
+    put(&folder, "pasted.properties", "ssl.keystore.key=\n-----BEGIN PRIVATE KEY-----\nMIG2");
+    let (open, tls) = ("0.0.0.0:1 --advertise a:1", "--listen SSL://127.0.0.1:0 --tls-cert");
+    for (flags, remedy) in [
+        (format!("--listen {open}"), "--insecure"),
+        (format!("--listen SASL_PLAINTEXT://{open}"), "Take SASL_SSL"),
+        (format!("--listen SSL://{open} --tls-cert node-a.pem"), "--tls-ca"),
+        (format!("--listen SSL://{open} --tls-cert node-a.pem --tls-ca ca.pem --set ssl.client.auth=requested"), "asks nobody"),
+        ("--controllers 1@a:2 --cluster-listen 0.0.0.0:2".to_owned(), "--cluster-secret"),
+        ("--controllers 1@a:2 --cluster-listen 0.0.0.0:2 --tls-cert client-admin.pem --tls-ca ca.pem".to_owned(), "corelog-node"),
+        ("--controllers 1@127.0.0.1:2 --cluster-secret short".to_owned(), "/dev/urandom"),
+        ("--config tls.properties --insecure".to_owned(), "between nodes"),
+        ("--config provider.properties".to_owned(), "config provider"),
+        ("--config pasted.properties".to_owned(), "has PEM"),
+        ("--tls-ca ca.pem".to_owned(), "no listener has TLS"),
+        (format!("{tls} node-a.pem --set listener.name.SSL.ssl.client.auth=required"), "listener.name.ssl."),
+        (format!("{tls} node-a.pem --set listener.name.ssl.super.users=User:a"), "for all listeners"),
+        ("--metrics 0.0.0.0:1".to_owned(), "--metrics-auth"),
+        ("--listen SSL://127.0.0.1:0".to_owned(), "corelog cert"),
+        (format!("{tls} store.p12"), "openssl pkcs12"),
+        (format!("{tls} ca.pem"), "has no key"),
+        (format!("{tls} node-a.pem --set ssl.client.auth=required"), "--tls-ca"),
+        (format!("{tls} node-a.pem --set ssl.enabled.protocols=TLSv1.1"), "TLSv1.3"),
+        ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=GSSAPI".to_owned(), "has none of"),
+        ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER --set sasl.oauthbearer.jwks.endpoint.url=http://a/".to_owned(), "https"),
+    ] {
+        let said = start(&folder, &flags).err().unwrap_or_else(|| panic!("it starts with {flags}"));
+        assert!(said.contains(remedy), "{flags}: {said}");
+    }
+}
+
+#[test]
+fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
+    let folder = Folder::new("security-scram");
+    corelog(&folder, "cert . --node 127.0.0.1").expect("it makes them");
+    put(&folder, "users", "# The first ones.\nadmin=p\u{e4}ss=word\n");
+    let flags = "--listen SASL_SSL://127.0.0.1:0 --tls-cert node-127.0.0.1.pem --scram-users users --audit-log audit";
+    let status = |address: SocketAddr, password: &str| {
+        let client = "security.protocol=SASL_SSL\nssl.truststore.location=ca.pem\nsasl.mechanism=SCRAM-SHA-512";
+        put(
+            &folder,
+            "client",
+            &format!("{client}\nsasl.jaas.config=ScramLoginModule required username=admin password=\"{password}\";"),
+        );
+        corelog(&folder, &format!("cluster status -b {address} --command-config client"))
+    };
+    let broker = start(&folder, flags).expect("it starts");
+    status(broker.address, "p\\u00e4ss=word").expect("it is let in");
+    assert!(status(broker.address, "guessed").expect_err("it is refused").contains("invalid credentials"));
+    let audit =
+        await_some("a line", || fs::read_to_string(folder.path("audit")).ok().filter(|text| text.ends_with('\n')));
+    let line: serde_json::Value = serde_json::from_str(&audit).expect("one line of JSON");
+    assert_eq!(
+        [&line["event"], &line["principal"], &line["listener"]],
+        ["authentication_failed", "User:admin", "SASL_SSL"]
+    );
+    broker.stop();
+
+    put(&folder, "users", "admin=another\n");
+    let broker = start(&folder, flags).expect("it starts again");
+    status(broker.address, "another").expect_err("the cluster has users");
+    status(broker.address, "p\\u00e4ss=word").expect("they stay");
+    for name in ["audit", "ca.key", "node-127.0.0.1.pem", "data", "data/@metadata/log-a"] {
+        assert_eq!(fs::metadata(folder.path(name)).expect(name).permissions().mode() & 0o077, 0, "{name}");
+    }
+}

@@ -1,0 +1,72 @@
+//! The other workloads over SASL, with all their faults, as a user whose ACLs change all the time.
+//!
+//! A kind of resource has either no ACL, which allows everybody, or one that allows this user. So no denial is ever right, in whichever
+//! order the changes arrive, and the workloads' own judges see one. What must be denied is judged in `secured.rs`.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use engine::io::{Class, Io};
+use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+
+use crate::chance::Chance;
+use crate::cluster::{Cluster, Layout};
+use crate::connection::{self, Connection};
+use crate::secured::change_acl;
+use crate::seed::Outcome;
+
+const USER: &str = "admin";
+/// In one seed: some last for hours.
+const CHANGES: usize = 300;
+
+thread_local! {
+    /// How many changes were made in the seed that lives on this thread.
+    static MADE: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Lives a seed of that workload so.
+pub(crate) fn live(workload: fn(u64) -> Outcome, seed: u64) -> Outcome {
+    connection::USER.set(Some(USER));
+    let mut outcome = workload(seed);
+    connection::USER.set(None);
+    outcome.tally.insert("changes of ACLs", MADE.take());
+    outcome
+}
+
+/// Makes the brokers of a guarded seed ask who is there, and begins to change their ACLs.
+pub(crate) fn prepare(cluster: &Cluster) {
+    if connection::USER.get().is_none() {
+        return;
+    }
+    let settings = [
+        ("listeners", "SASL_PLAINTEXT"),
+        ("sasl.enabled.mechanisms", "PLAIN"),
+        ("sasl.jaas.config", "PlainLoginModule required user_admin=admin;"),
+        ("authorizer.class.name", STANDARD_AUTHORIZER),
+        ("allow.everyone.if.no.acl.found", "true"),
+    ];
+    for broker in cluster.brokers() {
+        let mut layout: Layout = broker.layout();
+        layout.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        broker.redraw(layout);
+    }
+    let (io, addresses) = (cluster.world.io(cluster.clients, 0), cluster.brokers().iter().map(|it| it.address));
+    io.spawn(
+        Class::Foreground,
+        change_acls(io.clone(), addresses.collect(), Chance::new(cluster.world.seed(), 0x61636c)),
+    );
+}
+
+async fn change_acls(io: Io, addresses: Vec<SocketAddr>, mut chance: Chance) {
+    for _ in 0..CHANGES {
+        io.sleep(Duration::from_millis(chance.between(1, 300))).await;
+        let Ok(mut connection) = Connection::open(&io, *chance.pick(&addresses), 0).await else { continue };
+        let kind = *chance.pick(&[ResourceType::Topic, ResourceType::Group, ResourceType::TransactionalId]);
+        let (resource, rule) = ((kind, PatternType::Literal, "*"), (USER, Operation::All, Permission::Allow));
+        if change_acl(&mut connection, resource, rule, chance.one_in(2)).await.is_ok() {
+            MADE.set(MADE.get() + 1);
+        }
+    }
+}

@@ -20,6 +20,7 @@ use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHea
 use futures_lite::future;
 
 use crate::config::resolve;
+use crate::tls;
 
 /// What this client calls itself.
 pub(crate) const CLIENT_ID: &str = "loadgen";
@@ -115,6 +116,7 @@ impl Connection {
     /// Connects, and asks for the versions.
     pub(crate) async fn open(io: &Io, address: SocketAddr) -> Result<Connection> {
         let stream = io.connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        let stream = tls::begin(stream).await.with_context(|| format!("no TLS with {address}"))?;
         let reader = FrameReader::new(stream.clone());
         let mut connection =
             Connection { stream, reader, versions: Versions::default(), io: io.clone(), correlation_id: 0 };

@@ -67,6 +67,9 @@ pub(crate) struct Common {
     /// Any broker of the cluster
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) bootstrap: String,
+    /// Speak TLS, and believe brokers whose certificates this PEM has signed for the host of --bootstrap
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_ca: Option<std::path::PathBuf>,
     /// The topic
     #[arg(long)]
     pub(crate) topic: String,

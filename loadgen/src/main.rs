@@ -13,6 +13,7 @@ mod producer;
 mod report;
 mod run;
 mod schedule;
+mod tls;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -132,6 +133,7 @@ struct Plan {
 
 /// Creates the topic if asked to, and deals its partitions out.
 fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
+    common.tls_ca.iter().try_for_each(|authority| tls::believe(authority, &common.bootstrap))?;
     let address = common.bootstrap_address()?;
     let (name, wanted) = (common.topic.clone(), create.cloned());
     let core = CoreSpec::new("prepare", None, Duration::ZERO);

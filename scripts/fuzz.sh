@@ -14,8 +14,9 @@ command -v c++ >/dev/null || { echo "fuzz: skipped, there is no C++ compiler"; e
 if ! command -v cargo-fuzz >/dev/null && ! "$CARGO" install --locked --quiet --debug cargo-fuzz; then
   echo "fuzz: skipped, cargo-fuzz cannot be installed"; exit 77
 fi
-TARGETS=${TARGETS:-frame request batch file}
+TARGETS=${TARGETS:-frame request batch file security}
 FEATURES=(); [[ " $TARGETS " != *" file "* ]] || FEATURES=(--features files)
+[[ " $TARGETS " != *" security "* ]] || FEATURES+=(--features security)
 TRIPLE=$(rustc -vV | sed -n 's/^host: //p')
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/fuzz/target}
 mkdir -p "$TARGET_DIR"

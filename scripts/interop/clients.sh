@@ -1,5 +1,6 @@
 # Groups of both protocols, transactions and what admin consoles ask, through five clients: Kafka's own (Java),
 # librdkafka, franz-go, kafkajs and kafka-python. One program each under clients/; what they check is the same.
+# With INTEROP_CA they speak SASL_SSL, as the user interop with INTEROP_PASSWORD.
 
 CONFLUENT_KAFKA=confluent-kafka==2.16.1 KAFKA_PYTHON=kafka-python==3.0.12 KAFKAJS=kafkajs@2.2.4
 CLIENTS=$HERE/clients

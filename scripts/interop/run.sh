@@ -18,8 +18,8 @@ export LC_ALL=C.UTF-8
 HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd)
 CACHE=${INTEROP_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-interop}
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-interop.XXXXXX"); RUN=$(basename "$WORK" | cut -d. -f2)
-. "$HERE/lib.sh"; . "$HERE/real_input.sh"; . "$HERE/kcat.sh"; . "$HERE/tools.sh"; . "$HERE/clients.sh"; . "$HERE/share.sh"
-finish() { local rc=$?; tools_stop; broker_kill; if [ $rc = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi; }
+. "$HERE/lib.sh"; . "$HERE/real_input.sh"; . "$HERE/kcat.sh"; . "$HERE/tools.sh"; . "$HERE/clients.sh"; . "$HERE/share.sh"; . "$HERE/secure.sh"
+finish() { local rc=$?; tools_stop; broker_kill; secure_stop; if [ $rc = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi; }
 trap finish EXIT
 give_up() { echo "FAIL  $*"; tail -n 15 "$WORK/log" 2>/dev/null; FAILED=$((FAILED + 1)); tally; exit 1; }
 
@@ -59,6 +59,7 @@ if [ -n "$OWN_BROKER" ]; then
   restart || give_up "the broker does not start again"
   real_input_after_restart
   share_checks_behind " after kill -9"
+  secure_checks
 else
   share_checks_behind
   check "after kill -9" skip "the broker was not started here"

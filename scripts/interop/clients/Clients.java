@@ -492,9 +492,19 @@ public final class Clients {
 
     // --- helpers -----------------------------------------------------------------------------------------------
 
+    private static Map<String, Object> connection() {
+        Map<String, Object> settings = new LinkedHashMap<>(Map.of("bootstrap.servers", bootstrap));
+        if (System.getenv("INTEROP_CA") != null) {
+            String login = "org.apache.kafka.common.security.scram.ScramLoginModule required username=interop password=\"%s\";";
+            settings.putAll(Map.of("security.protocol", "SASL_SSL", "sasl.mechanism", "SCRAM-SHA-512"));
+            settings.putAll(Map.of("ssl.truststore.type", "PEM", "ssl.truststore.location", System.getenv("INTEROP_CA")));
+            settings.put("sasl.jaas.config", String.format(login, System.getenv("INTEROP_PASSWORD")));
+        }
+        return settings;
+    }
+
     private static Map<String, Object> common() {
-        Map<String, Object> settings = new LinkedHashMap<>();
-        settings.put("bootstrap.servers", bootstrap);
+        Map<String, Object> settings = connection();
         settings.put("key.serializer", StringSerializer.class);
         settings.put("value.serializer", StringSerializer.class);
         return settings;
@@ -510,8 +520,7 @@ public final class Clients {
     }
 
     private static Map<String, Object> consumerSettings(String group, String protocol) {
-        Map<String, Object> settings = new LinkedHashMap<>();
-        settings.put("bootstrap.servers", bootstrap);
+        Map<String, Object> settings = connection();
         settings.put("key.deserializer", StringDeserializer.class);
         settings.put("value.deserializer", StringDeserializer.class);
         settings.put("enable.auto.commit", false);

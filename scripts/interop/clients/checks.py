@@ -10,6 +10,7 @@ import time
 import traceback
 
 PATIENCE_S = 60
+CA, PASSWORD = os.environ.get("INTEROP_CA"), os.environ.get("INTEROP_PASSWORD")
 
 
 def run(client, checks):

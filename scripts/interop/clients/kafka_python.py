@@ -12,7 +12,11 @@ import checks
 from checks import fails, holds, is_shared_out, same, until
 
 BOOTSTRAP, RUN = sys.argv[1:]
-admin = KafkaAdminClient(bootstrap_servers=BOOTSTRAP)
+CONNECTION = {"bootstrap_servers": BOOTSTRAP}
+if checks.CA:
+    CONNECTION |= {"security_protocol": "SASL_SSL", "ssl_cafile": checks.CA, "sasl_mechanism": "SCRAM-SHA-512"}
+    CONNECTION |= {"sasl_plain_username": "interop", "sasl_plain_password": checks.PASSWORD}
+admin = KafkaAdminClient(**CONNECTION)
 
 
 def create(name, partitions):
@@ -34,11 +38,11 @@ def create(name, partitions):
 
 def consumer(group, **settings):
     settings = {"auto_offset_reset": "earliest", "enable_auto_commit": False, "heartbeat_interval_ms": 200} | settings
-    return KafkaConsumer(bootstrap_servers=BOOTSTRAP, group_id=group, **settings)
+    return KafkaConsumer(**CONNECTION, group_id=group, **settings)
 
 
 def produce(topic, partitions, numbers):
-    producer = KafkaProducer(bootstrap_servers=BOOTSTRAP, acks="all")
+    producer = KafkaProducer(**CONNECTION, acks="all")
     send(producer, topic, partitions, numbers)
     producer.close()
 
@@ -91,7 +95,7 @@ def committed(group, topic, partitions):
 
 
 def transactional(name):
-    producer = KafkaProducer(bootstrap_servers=BOOTSTRAP, transactional_id=f"{name}-kp-{RUN}")
+    producer = KafkaProducer(**CONNECTION, transactional_id=f"{name}-kp-{RUN}")
     producer.init_transactions()
     return producer
 

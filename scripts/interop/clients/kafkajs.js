@@ -4,7 +4,11 @@ const assert = require('node:assert/strict')
 const { Kafka, logLevel } = require('kafkajs')
 
 const [bootstrap, run] = process.argv.slice(2)
-const kafka = new Kafka({ clientId: 'interop', brokers: [bootstrap], logLevel: logLevel.NOTHING })
+const security = process.env.INTEROP_CA && {
+  ssl: { ca: require('fs').readFileSync(process.env.INTEROP_CA) },
+  sasl: { mechanism: 'scram-sha-512', username: 'interop', password: process.env.INTEROP_PASSWORD }
+}
+const kafka = new Kafka({ clientId: 'interop', brokers: [bootstrap], logLevel: logLevel.NOTHING, ...security })
 const admin = kafka.admin()
 const PATIENCE_MS = 60_000
 

@@ -10,7 +10,11 @@ import checks
 from checks import fails, holds, is_shared_out, same, until
 
 BOOTSTRAP, RUN = sys.argv[1:]
-admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
+CONNECTION = {"bootstrap.servers": BOOTSTRAP}
+if checks.CA:
+    CONNECTION |= {"security.protocol": "SASL_SSL", "ssl.ca.location": checks.CA, "sasl.mechanism": "SCRAM-SHA-512"}
+    CONNECTION |= {"sasl.username": "interop", "sasl.password": checks.PASSWORD}
+admin = AdminClient(CONNECTION)
 
 
 def create(name, partitions):
@@ -27,7 +31,7 @@ def leaders(topic, partitions):
 
 
 def produce(topic, partitions, numbers, **settings):
-    producer = Producer({"bootstrap.servers": BOOTSTRAP, **settings})
+    producer = Producer({**CONNECTION, **settings})
     send(producer, topic, partitions, numbers)
     same("unsent", producer.flush(checks.PATIENCE_S), 0)
 
@@ -40,7 +44,7 @@ def send(producer, topic, partitions, numbers):
 def consumer(group, protocol="classic", **settings):
     """With "." in the names of settings as "_"."""
     config = {
-        "bootstrap.servers": BOOTSTRAP,
+        **CONNECTION,
         "group.id": group,
         "enable.auto.commit": False,
         "auto.offset.reset": "earliest",
@@ -123,7 +127,7 @@ def committed(group, topic, partitions):
 
 
 def transactional(name):
-    producer = Producer({"bootstrap.servers": BOOTSTRAP, "transactional.id": f"{name}-rdkafka-{RUN}"})
+    producer = Producer({**CONNECTION, "transactional.id": f"{name}-rdkafka-{RUN}"})
     producer.init_transactions(checks.PATIENCE_S)
     return producer
 

@@ -4,6 +4,8 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"os"
@@ -19,6 +21,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
 const patience = time.Minute
@@ -243,10 +246,11 @@ func offsetsInTransaction(protocol string) {
 	name := "eos-" + protocol + "-go-" + run
 	produce(from, 1, 0, 300)
 	options := []kgo.Opt{
-		kgo.SeedBrokers(bootstrap), kgo.ConsumerGroup(name), kgo.ConsumeTopics(from), kgo.TransactionalID(name),
+		kgo.ConsumerGroup(name), kgo.ConsumeTopics(from), kgo.TransactionalID(name),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.RequireStableFetchOffsets(), kgo.DefaultProduceTopic(to),
 	}
+	options = append(options, connection()...)
 	if protocol == "consumer" {
 		options = append(options, kgo.ServerSideBalancer())
 	}
@@ -304,7 +308,7 @@ func readAll(topic string, partition int32, isolation kgo.IsolationLevel) []int 
 // --- helpers --------------------------------------------------------------------------------------------------------
 
 func client(options ...kgo.Opt) *kgo.Client {
-	return must(kgo.NewClient(append(options, kgo.SeedBrokers(bootstrap))...))
+	return must(kgo.NewClient(append(options, connection()...)...))
 }
 
 func create(name string, partitions int32) string {
@@ -366,4 +370,15 @@ func check(err error) {
 func must[T any](value T, err error) T {
 	check(err)
 	return value
+}
+
+func connection() []kgo.Opt {
+	options := []kgo.Opt{kgo.SeedBrokers(bootstrap)}
+	if os.Getenv("INTEROP_CA") == "" {
+		return options
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(must(os.ReadFile(os.Getenv("INTEROP_CA"))))
+	login := scram.Auth{User: "interop", Pass: os.Getenv("INTEROP_PASSWORD")}
+	return append(options, kgo.DialTLSConfig(&tls.Config{RootCAs: roots}), kgo.SASL(login.AsSha512Mechanism()))
 }

@@ -1,0 +1,51 @@
+# A cluster of three by the README's commands for a secure one, with a listener of SASL_SSL besides: the five clients' groups and
+# transactions over that, Kafka's tools by a certificate, a scanner, and an outsider's attacks.
+
+secure_start() {
+  local port n; port=$(free_port); SECURE=$WORK/secure
+  "$BIN" cert "$SECURE" --node 127.0.9.1 --node 127.0.9.2 --node 127.0.9.3 --client admin >>"$WORK/log" || return 1
+  echo "interop=$INTEROP_PASSWORD" >"$SECURE/users"
+  for n in 1 2 3; do
+    "$BIN" --node-id $n --controllers "1@127.0.9.1:$port,2@127.0.9.2:$port,3@127.0.9.3:$port" \
+      --listen "SSL://127.0.9.$n:$((port + 1))" --tls-cert "$SECURE/node-127.0.9.$n.pem" --tls-ca "$SECURE/ca.pem" \
+      --listen "SASL_SSL://127.0.9.$n:$((port + 2))" --scram-users "$SECURE/users" --set sasl.enabled.mechanisms=SCRAM-SHA-512 \
+      --data-dir "$SECURE/$n" --memory 256MiB --journal 32MiB --metrics off --set default.replication.factor=3 \
+      --set group.initial.rebalance.delay.ms=0 </dev/null >>"$SECURE/$n.log" 2>&1 &
+    SECURE_PIDS+=($!); disown
+  done
+  BY_CERTIFICATE=127.0.9.1:$((port + 1)) BY_SASL=127.0.9.1:$((port + 2))
+  for n in 1 2 3; do eventually 120 grep -q 'listening on' "$SECURE/$n.log" || return 1; done
+}
+secure_stop() { [ -z "${SECURE_PIDS[*]:-}" ] || kill -9 "${SECURE_PIDS[@]}" 2>/dev/null; SECURE_PIDS=(); }
+
+secure_tools() {
+  local as_admin=(--bootstrap-server "$BY_CERTIFICATE" --command-config "$SECURE/client-admin.properties")
+  kafka $T.TopicCommand "${as_admin[@]}" --create --topic secure
+  "$BIN" cluster status "${as_admin[@]}" >"$WORK/out"; want "${BY_CERTIFICATE/127.0.9.1/127.0.9.3}" "$WORK/out"
+  local kcat=(kcat -b "$BY_CERTIFICATE" -t secure -X security.protocol=ssl -X "ssl.ca.location=$SECURE/ca.pem")
+  kcat+=(-X "ssl.certificate.location=$SECURE/client-admin.pem" -X "ssl.key.location=$SECURE/client-admin.pem")
+  seq 200000 | timeout 300 "${kcat[@]}" -P
+  same "$(timeout 300 "${kcat[@]}" -C -e -q | sha256sum)" "$(seq 200000 | sha256sum)"
+  eventually 60 grep -q '"api":"CreateTopics".*"principal":"User:CN=admin".*"secure"' "$SECURE"/?.log
+}
+secure_scan() {
+  need sslscan sslscan || skip "sslscan cannot be installed"
+  sslscan --no-colour "$BY_SASL" >"$WORK/out"
+  want 'TLSv1.3 +enabled' "$WORK/out"; want 'TLSv1.2 +enabled' "$WORK/out"
+  deny '(SSLv.|TLSv1.[01]) +enabled|Compression enabled|Insecure session reneg|[0-9] vulnerable' "$WORK/out"
+  same "$(grep -E '^(Preferred|Accepted)' "$WORK/out" | grep -vE ' (TLS_|ECDHE-)\S*(GCM|CHACHA20)')" ""
+}
+secure_attacks() { BROKER=$BIN FLOOD=0 "$ROOT/scripts/security/run.sh" | grep -v '^pass'; }
+
+secure_checks() {
+  local -x INTEROP_PASSWORD=Secret-$RUN
+  secure_start || { unable secure "the cluster does not start: $(tail -qn 1 "$SECURE"/?.log)"; return; }
+  check "secure: Kafka's tools and kcat by a certificate" secure_tools
+  check "secure: a scanner finds nothing weak" secure_scan
+  if [[ "secure: clients" =~ ${INTEROP_ONLY:-} ]]; then
+    echo "over SASL_SSL, on three nodes:"
+    BOOTSTRAP=$BY_SASL INTEROP_CA=$SECURE/ca.pem INTEROP_ONLY='offsets with the records(, group classic)?$' clients_checks
+  fi
+  secure_stop
+  check "secure: an outsider's attacks" secure_attacks
+}

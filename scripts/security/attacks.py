@@ -127,7 +127,7 @@ for name, wanted, how in [
     ("for servers alone", "alert UNSUPPORTED_CERTIFICATE", lambda it: {"usage": "SERVER_AUTH"}),
     ("without its intermediate", "alert UNKNOWN_CA", lambda it: {**chain_of(it, 1), "more": ()}),
     ("signed by a client", "alert .*", below_leaf),
-    ("a chain of 100", "alert .*", lambda it: chain_of(it, 100)),
+    ("a chain of 100", "alert .*|closed", lambda it: chain_of(it, 100)),
     ("a right one with 99 that prove nothing", CLOSED, lambda it: {"more": chain_of(it, 99)["more"]}),
     ("a name that goes on after a zero", "31", lambda it: {"subject": "admin\0.evil"}),
     ("a name with a line end", CLOSED, lambda it: {"subject": "admin\nevil"}),

@@ -74,10 +74,7 @@ impl Challenge {
         let (signed, proof) = text(last)?.rsplit_once(",p=")?;
         let mut attributes = signed.split(',');
         let header = BASE64_STANDARD.decode(attributes.next()?.strip_prefix("c=")?).ok()?;
-        // librdkafka before 2.6.1 says its own part twice. The proof is over what it says.
-        let before = attributes.next()?.strip_prefix("r=")?.strip_suffix(&self.nonce)?;
-        let (_, clients_part, _) = parse_first(&self.first)?;
-        let is_own = header == self.header.as_bytes() && (before.is_empty() || before == clients_part);
+        let is_own = header == self.header.as_bytes() && attributes.next()?.strip_prefix("r=")? == self.nonce;
         Some((signed, BASE64_STANDARD.decode(proof).ok().filter(|_| is_own)?))
     }
 

@@ -1,6 +1,6 @@
 """Attacks on a running broker. Each line: the verdict, the attack, the answer, and the broker's memory and descriptors afterwards.
 
-An attack holds if its answer is the wanted one, the broker still serves others, and it has no more descriptors than before. Those named
+An attack holds if its answer is the wanted one, the broker still serves others, and it has no more sockets than before. Those named
 "control" are what has to work, so that a refusal of everything does not pass.
 """
 
@@ -445,11 +445,10 @@ def main():
         it, failed = lab.Lab(Path(folder)), 0
         try:
             for name, wanted, act in chosen:
-                # A new topic has files, and a socket of the broker's own may come and go.
-                most = it.held()[1] + (4 if name.startswith(("rights", "audit")) else 0)
+                most = it.sockets()
                 said = answer(act, it)
                 gc.collect()
-                holds = re.fullmatch(wanted, said) and eventually(lambda: it.held()[1] <= most) and it.operator.is_served()
+                holds = re.fullmatch(wanted, said) and eventually(lambda: it.sockets() <= most) and it.operator.is_served()
                 failed += not holds
                 print("pass" if holds else "FAIL", f"{name}: {said} | {it.held()[0]} MiB, {it.held()[1]} descriptors", flush=True)
         finally:

@@ -123,6 +123,7 @@ class Lab:
             assert self.process.poll() is None, self.text("log")
             time.sleep(0.05)
         self.operator = self.connect("PLAINTEXT")
+        assert self.operator.is_served()
 
     def text(self, name):
         return (self.folder / name).read_text()
@@ -130,6 +131,10 @@ class Lab:
     def held(self):
         """MiB of memory, and descriptors."""
         return status_mib(self.process.pid, "VmRSS"), len(os.listdir(f"/proc/{self.process.pid}/fd"))
+
+    def sockets(self):
+        """Files come and go by themselves."""
+        return sum("socket:" in os.path.realpath(path) for path in Path(f"/proc/{self.process.pid}/fd").iterdir())
 
     def context(self, certificate=None, most=None):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

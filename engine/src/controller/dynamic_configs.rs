@@ -88,6 +88,10 @@ const THREADS: &[&str] = &[
 /// When the config of a name may change.
 pub(super) fn update(name: &str) -> Update {
     let Some(name) = broker_configs::of_listener(name) else {
+        // As with Kafka, a store is changed for one listener.
+        if ["ssl.key.", "ssl.keystore.", "ssl.truststore."].iter().any(|store| name.starts_with(store)) {
+            return Update::Fixed;
+        }
         let of_unknown = if is_custom(name) { Update::Dynamic } else { Update::Fixed };
         return broker_configs::find(name).map_or(of_unknown, |def| def.update);
     };

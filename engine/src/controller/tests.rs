@@ -434,7 +434,8 @@ fn configs_that_nobody_knows_are_kept_and_not_shown() {
     for resource in ["", "1"] {
         cluster.alter(broker(resource), &[("plugin.secret", SET, Some("x"))]).expect("a custom config");
     }
-    for name in ["listener.name.x.ssl.truststore.kind", "security.inter.broker.protocol", "log.retenion.ms"] {
+    for name in ["listener.name.x.ssl.kind", "ssl.truststore.type", "security.inter.broker.protocol", "log.retenion.ms"]
+    {
         let why = format!("Cannot update these configs dynamically: Set({name})");
         is(cluster.alter(broker("1"), &[(name, SET, Some("x"))]).err(), ErrorCode::InvalidRequest, &why);
     }

@@ -14,8 +14,8 @@ use crate::security::scope::{Configs, Scope};
 const OF_SECURITY: [&str; 7] =
     ["ssl.", "sasl.", "security.", "authorizer.", "principal.", "create.topic.policy.", "alter.config.policy."];
 
-/// Those that are about a broker as a client of others, or about stores that are not read anyway.
-const HARMLESS: [&str; 14] = [
+/// Those that are about a broker as a client of others.
+const HARMLESS: [&str; 12] = [
     "sasl.client.",
     "sasl.kerberos.",
     "sasl.login.",
@@ -28,8 +28,6 @@ const HARMLESS: [&str; 14] = [
     "sasl.oauthbearer.token.",
     "security.inter.broker.",
     "security.protocol",
-    "ssl.keystore.password",
-    "ssl.truststore.password",
 ];
 
 /// Reads Java's format of properties: Latin-1, with `\uXXXX`.

@@ -293,6 +293,39 @@ def acl(topic, operation=2):
 attack("rights: to give oneself some", "31", lambda it: it.user("alice").ask("CreateAcls", 3, {"Creations": [acl("*")]})["Results"][0]["ErrorCode"])
 
 
+@attack("rights: to delete by an id that this node does not know", "100, and the controller is not asked")
+def _(it):
+    before = it.text("audit").count("DeleteTopics")
+    code = it.user("alice").ask("DeleteTopics", 6, {"Topics": [{"Name": None, "TopicId": b"u" * 16}], "TimeoutMs": 1000})["Responses"][0]["ErrorCode"]
+    return f"{code}, and the controller is {'asked' if eventually(lambda: it.text('audit').count('DeleteTopics') > before, 0.5) else 'not asked'}"
+
+
+@attack("rights: to learn the id of a hidden topic", "29, no id")
+def _(it):
+    it.operator.create("unseen", 1)
+    it.operator.ask("CreateAcls", 3, {"Creations": [{**acl("own", 3), "ResourceType": 3}]})
+    asked = {"GroupId": "own", "Topics": [{"TopicName": "unseen", "Partitions": [{}]}]}
+    topic = it.user("alice").ask("AlterShareGroupOffsets", 0, asked)["Responses"][0]
+    return f"{topic['Partitions'][0]['ErrorCode']}, {'an' if any(topic['TopicId']) else 'no'} id"
+
+
+attack("rights: none, and a pattern that takes 16 s", "128",
+       lambda it: it.user("alice").ask("ListTransactions", 2, {"TransactionalIdPattern": "(?i)" + "[ -\U0010ffff]" * 3000})["ErrorCode"])
+attack("rights: none, and a session of names of 32 kB", "0",
+       lambda it: it.user("alice").ask("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "x" * 32_000, "Partitions": [{}]}]})["SessionId"])
+
+
+@attack("rights: a fetch that waits beyond its token", "0 bytes")
+def _(it):
+    it.operator.create("outlived", 1)
+    client = it.connect()
+    assert client.bearer(it.issuer.token(sub="admin", exp=int(time.time()) + 2)) == 0
+    client.send(*wire.FETCH, wire.fetch("outlived", [(0, 0)], wait_ms=15_000))
+    time.sleep(client.last["SessionLifetimeMs"] / 1000 + 0.5)
+    it.operator.produce("outlived", [(0, wire.batch([wire.record(b"too late")]))])
+    return f"{len(client.answer(*wire.FETCH)['Responses'][0]['Partitions'][0]['Records'] or b'')} bytes"
+
+
 @attack("rights: a fetch that waits while they are taken away", "29")
 def _(it):
     it.operator.create("waited", 1)
@@ -328,6 +361,10 @@ attack("stores: those that a node needs to come back", "42", lambda it: reconfig
 attack("stores: of no listener", "42", lambda it: reconfigure(it, "listener.name.sll.ssl.truststore.location", "trusted.pem"))
 attack("stores: certificates are not asked for any more", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.client.auth", "none"))
 attack("stores: a file without end", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", "/dev/zero"))
+
+
+attack("stores: a client's certificate as the own", "42",
+       lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", Certificate(it.folder, "mere", it.ca, usage="CLIENT_AUTH", subject="server").path))
 
 
 @attack("stores: a damaged file, then a renewed one", "old, new")
@@ -394,6 +431,13 @@ if FLOOD:
 
 
 # --- what the broker has written down
+@attack("audit: strangers at the other ports", "CLUSTER METRICS")
+def _(it):
+    metrics(it, "Authorization: Bearer Wrong-Secret-6\r\n")
+    answer(lambda _: it.connect("nodes").raw(b"GET / HTTP/1.1\r\n\r\n").end(), it)
+    return " ".join(port for port in ("CLUSTER", "METRICS") if eventually(lambda: f'"listener":"{port}"' in it.text("audit"), 5))
+
+
 @attack("audit: denials without end, and a line of one's own", "counted, a change is not lost")
 def _(it):
     alice = it.user("alice")

@@ -22,6 +22,7 @@ import lab
 import wire
 
 OUT, ROUNDS = Path(sys.argv[1]).resolve(), int(os.environ.get("ROUNDS", 3))
+PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], int(os.environ.get("AGE_SECONDS", 30))
 LOADGEN = str(Path(os.environ["BROKER"]).with_name("loadgen"))
 # Of 1 KiB each: less than the tail's cache holds.
 RECORDS = 300_000
@@ -84,6 +85,20 @@ class Broker:
         return result
 
 
+def age(broker):
+    """Idle partitions, a trickle, journals that have gone round, topics and connections that have come and gone."""
+    broker.client().create("idle", 500)
+    trickle = broker.start_load("ageing", "SSL", f"produce --topic trickle --create 8 --rate 200 --batch-records 1 --duration {AGE_SECONDS} --warmup 0")
+    end, number = time.monotonic() + AGE_SECONDS, 0
+    while time.monotonic() < end:
+        number += 1
+        broker.start_load("ageing-burst", "SSL", f"produce --topic young-{number} --create 4 --record-bytes 1024 --records 200000 --warmup 0")()
+        broker.client().delete(f"young-{number}")
+        for _ in range(200):
+            broker.context().wrap_socket(socket.create_connection(("127.0.0.1", broker.ports["SSL"])), server_hostname="127.0.0.1").close()
+    trickle()
+
+
 def wire_round(broker, listener, number):
     """MB/s and CPU-s/GB of produce, then of a fetch of the same records."""
     topic, figures = f"{listener}-{number}", []
@@ -98,6 +113,8 @@ def wire_round(broker, listener, number):
 
 def compare_wire(folder):
     with Broker(folder, "corelog") as ours, Broker(folder, "kafka") as kafka:
+        age(ours)
+        age(kafka)
         turns = [(broker, listener) for broker in (ours, kafka) for listener in broker.ports]
         # The first round is for the JVM's compiler.
         rounds = [[wire_round(*turn, number) for turn in turns] for number in range(ROUNDS + 1)][1:]
@@ -117,6 +134,11 @@ def handshakes(folder, certificate, resumes, count=1500):
             session = client.socket.session if resumes else None
         kind = "resumed" if resumes else f"full, {certificate}"
         say(f"connections of TLS 1.3 with one request, {kind}: {count / (broker.cpu_s() - before):.0f} for each second of a core")
+
+
+def all_handshakes(folder):
+    for certificate, resumes in (("ec", False), ("rsa", False), ("ec", True)):
+        handshakes(folder, certificate, resumes)
 
 
 def authorisation(folder, topics=500, requests=400):
@@ -151,6 +173,7 @@ def authorisation(folder, topics=500, requests=400):
 
 def flood(folder):
     with Broker(folder, "flooded") as broker:
+        age(broker)
         hello, p99 = attacks.hello(broker), {False: [], True: []}
         broker.client().create("calm", 4)
         for number in range(2 * ROUNDS):
@@ -178,11 +201,9 @@ def main():
         ca = lab.Certificate(folder, "ca", ca=True)
         lab.Certificate(folder, "ec", ca)
         lab.Certificate(folder, "rsa", ca, key=rsa.generate_private_key(65537, 2048))
-        compare_wire(folder)
-        for certificate, resumes in (("ec", False), ("rsa", False), ("ec", True)):
-            handshakes(folder, certificate, resumes)
-        authorisation(folder)
-        flood(folder)
+        parts = {"wire": compare_wire, "handshakes": all_handshakes, "acls": authorisation, "flood": flood}
+        for part in PARTS:
+            parts[part](folder)
 
 
 main()

@@ -26,6 +26,11 @@ pub fn authorize(broker: &Broker, call: &Call, operation: Operation, resource: R
     Err(deny(broker, call, operation, resource))
 }
 
+/// Whether anything may be forbidden now that the image `before` has allowed.
+pub fn may_have_changed(broker: &Broker, before: &MetadataImage) -> bool {
+    broker.authorizer.is_some() && broker.image().offset != before.offset
+}
+
 /// Whether what the image `before` has allowed is still allowed, for a request that has waited since.
 ///
 /// # Errors
@@ -37,7 +42,7 @@ pub fn authorize_again(
     operation: Operation,
     resource: Resource<'_>,
 ) -> Result<(), ErrorCode> {
-    let authorizer = broker.authorizer.as_ref().filter(|_| broker.image().offset != before.offset);
+    let authorizer = broker.authorizer.as_ref().filter(|_| may_have_changed(broker, before));
     match authorizer.is_some_and(|it| it.allows(&before.acls, call.client.subject(), operation, resource)) {
         true => authorize(broker, call, operation, resource),
         false => Ok(()),
@@ -46,7 +51,7 @@ pub fn authorize_again(
 
 /// Notes that the client of a call is turned away; gives the error.
 fn deny(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> ErrorCode {
-    broker.audit.note(Event::Denied, &call.client.who(), || {
+    broker.audit.note(broker.io().wall_clock_ms(), Event::Denied, &call.client.who(), || {
         let (operation, kind) = (format!("{operation:?}"), format!("{:?}", resource.kind()));
         json!({ "api": call.api_key.name(), "operation": operation, "resource_type": kind, "resource": short(resource.name()) })
     });
@@ -55,10 +60,9 @@ fn deny(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'
 
 /// The same where a no only leaves something out, or is not the last word: the audit is not told.
 pub fn allows(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> bool {
-    let subject = call.client.subject();
     let Some(authorizer) = &broker.authorizer else { return true };
     let image = broker.image();
-    let decide = || authorizer.allows(&image.acls, subject, operation, resource);
+    let decide = || authorizer.allows(&image.acls, call.client.subject(), operation, resource);
     match (resource, operation) {
         (Resource::Topic(topic), Operation::Read | Operation::Write) => {
             broker.decisions.borrow_mut().allows(image.offset, call.client.number, operation, topic, decide)

@@ -14,14 +14,14 @@ use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, Sas
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ErrorCode, Str};
 use rustls::ServerConnection;
-use serde_json::json;
 
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::client::{ANONYMOUS, Client};
-use crate::security::audit::{Event, Who, short};
+use crate::client::Client;
+use crate::security::audit::Who;
 use crate::security::lobby::Seat;
+use crate::security::principal::{ANONYMOUS, principal_of};
 use crate::security::sasl::{Exchange, Failure, Identity, Mechanism, Sasl, Step, World};
 use crate::security::scope::CENTURY;
 use crate::{handlers, limits};
@@ -44,7 +44,7 @@ pub async fn begin(
     };
     if let Some(tls) = &listener.tls {
         stream = stream.with_tls(ServerConnection::new(tls.config()).ok()?);
-        let known = match stream.handshake().await {
+        let known = match stream.handshake_by(&broker.lobby.ration).await {
             Ok(()) => listener.user_of(&stream.peer_certificates(), broker.io().wall_clock_ms()),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
             // It has left, as probes of a port do.
@@ -90,7 +90,6 @@ enum State {
 
 struct Session {
     mechanism: Mechanism,
-    end: Option<Instant>,
     /// When it was last begun anew.
     renewed: Option<Instant>,
 }
@@ -116,10 +115,11 @@ impl Authenticator {
         Answer { memory: frame.len(), chunks: vec![frame], ..Answer::nothing() }
     }
 
-    /// Whether a handler may have a request of that API now.
-    pub fn lets_pass(&self, api: Api, now: Instant) -> bool {
-        let (State::Known, Some(Session { end, renewed, .. })) = (&self.state, &self.session) else { return false };
-        match api {
+    /// Whether a handler may have that request now.
+    pub fn lets_pass(&self, call: &Call, now: Instant) -> bool {
+        let (State::Known, Some(Session { renewed, .. })) = (&self.state, &self.session) else { return false };
+        let end = call.client.session_end.get();
+        match call.api {
             // That handler refuses it, and the connection goes on.
             Api::SaslHandshake => {
                 end.is_none() || renewed.is_some_and(|last| now.since(last) < limits::REAUTHENTICATION_PAUSE)
@@ -277,12 +277,9 @@ impl Authenticator {
         let longest =
             sasl(client).mechanisms.iter().find(|(enabled, _)| *enabled == mechanism).and_then(|(_, longest)| *longest);
         let lifetime = left.into_iter().chain(longest).min();
-        self.session = Some(Session {
-            mechanism,
-            end: lifetime.map(|time| now + time),
-            renewed: self.session.as_ref().map(|_| now),
-        });
+        self.session = Some(Session { mechanism, renewed: self.session.as_ref().map(|_| now) });
         (self.state, self.seat) = (State::Known, None);
+        client.session_end.set(lifetime.map(|time| now + time));
         client.know(identity);
         Ok(lifetime)
     }
@@ -294,7 +291,7 @@ fn sasl(client: &Client) -> &Sasl {
 
 fn note_failure(broker: &Broker, client: &Client, mechanism: &str, user: Option<&str>, reason: &str) {
     broker.io().stats().connections.refused.authentication.add(1);
-    let principal = user.map(|user| format!("User:{user}"));
+    let principal = user.map(principal_of);
     let who = Who { principal: principal.as_deref(), ..client.who() };
-    broker.audit.note(Event::AuthenticationFailed, &who, || json!({ "mechanism": mechanism, "reason": short(reason) }));
+    broker.audit.note_failure(broker.io().wall_clock_ms(), &who, mechanism, reason);
 }

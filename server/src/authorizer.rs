@@ -11,6 +11,7 @@ use engine::metadata::configs::broker_configs::BrokerValues;
 use engine::protocol::ErrorCode;
 
 use crate::limits;
+use crate::security::principal::super_users;
 
 pub use engine::metadata::acls::Operation;
 
@@ -110,9 +111,8 @@ impl Authorizer {
     /// The authorizer of the configs; `None` if there is none.
     pub fn new(values: &BrokerValues<'_>) -> Option<Authorizer> {
         values.text("authorizer.class.name").filter(|name| !name.is_empty())?;
-        let super_users = values.text("super.users").unwrap_or_default().split(';').map(str::trim);
         Some(Authorizer {
-            super_users: super_users.filter(|user| !user.is_empty()).map(str::to_owned).collect(),
+            super_users: super_users(values.text("super.users")).map(str::to_owned).collect(),
             allows_without_acl: values.boolean("allow.everyone.if.no.acl.found"),
         })
     }
@@ -143,19 +143,14 @@ impl Authorizer {
 /// What was allowed of late on one core: producers and consumers ask for the same again and again.
 ///
 /// Each decision has one place, where it takes that of another. It holds for the metadata that it was made by, and no other.
+#[derive(Default)]
 pub struct Decisions(Vec<Allowed>);
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Allowed {
     /// The offset of the image, the number of the client, and the operation.
     key: Option<(i64, u64, Operation)>,
     topic: String,
-}
-
-impl Default for Decisions {
-    fn default() -> Decisions {
-        Decisions(vec![Allowed::default(); limits::DECISIONS])
-    }
 }
 
 impl Decisions {
@@ -168,6 +163,11 @@ impl Decisions {
         topic: &str,
         decide: impl FnOnce() -> bool,
     ) -> bool {
+        if topic.len() > MAX_NAME_BYTES {
+            return decide();
+        }
+        // A core without an authorizer never comes here.
+        self.0.resize_with(limits::DECISIONS, Allowed::default);
         let key = Some((if planted!(DecisionOutlivesChange) { 0 } else { offset }, client, operation));
         let seed = (client as u32) << 4 | operation.code() as u32;
         let place = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % limits::DECISIONS];
@@ -175,7 +175,7 @@ impl Decisions {
             return true;
         }
         let is_allowed = decide();
-        if is_allowed && topic.len() <= MAX_NAME_BYTES {
+        if is_allowed {
             place.key = key;
             topic.clone_into(&mut place.topic);
         }

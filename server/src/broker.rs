@@ -150,7 +150,7 @@ impl Broker {
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         Rc::new(Broker {
             decisions: RefCell::default(),
-            audit: Audit::new(core.io(), config.security.audit.clone()),
+            audit: config.security.audit.another(),
             lobby: Lobby::new(core.io(), config.node.core_memory_bytes()),
             core,
             config,

@@ -91,8 +91,8 @@ pub struct Call {
     body: usize,
     /// Memory reserved for the frame.
     held: RefCell<Reservation>,
-    /// Memory reserved for what it is unpacked into, if it names very much.
-    pub unpacked: RefCell<Option<Reservation>>,
+    /// Memory reserved for what it is unpacked into, and for its answer, if it names very much.
+    pub unpacked: RefCell<Vec<Reservation>>,
 }
 
 impl Call {
@@ -162,7 +162,7 @@ impl Call {
     /// Whether it names so many things that it takes far more memory than its size once it is read.
     pub fn names_many(&self) -> bool {
         fn reads<'a, R: Request<'a>>(call: &'a Call) -> bool {
-            let mut decoder = Decoder::with_elements(&call.frame[call.body..], limits::THINGS_NAMED);
+            let mut decoder = Decoder::with_elements(call.body(), limits::THINGS_NAMED);
             matches!(R::decode(&mut decoder, call.version), Err(DecodeError::TooManyElements))
         }
         self.size() > limits::SMALL_REQUEST
@@ -174,6 +174,11 @@ impl Call {
                 ApiKey::SyncGroup => reads::<SyncGroupRequest<'_>>(self),
                 _ => false,
             }
+    }
+
+    /// The request without its header.
+    pub fn body(&self) -> &[u8] {
+        &self.frame[self.body..]
     }
 
     /// The part of the frame that `slice` borrows, shared without a copy.
@@ -237,7 +242,7 @@ impl Call {
         let may = waiting.is_some();
         if let Some(waiting) = waiting {
             self.held.replace(waiting);
-            self.unpacked.replace(None);
+            self.unpacked.take();
         }
         may
     }

@@ -2,6 +2,7 @@
 //!
 //! The invariant: a line has what was asked for and what came of it, and never a password, a key, or a config that may be one.
 
+use std::fmt::Display;
 use std::iter::once;
 
 use engine::controller::{ConfigResource, ControllerReply, ControllerRequest};
@@ -25,8 +26,9 @@ pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Op
     reply
 }
 
-/// Notes a change that is not the controller's matter: each item with the code that it is answered with.
-pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (String, i16)>) {
+/// Notes a change that is not the controller's matter: each item with the code that it is answered with. Only items that
+/// get into a line are written out: a request may have a million, each with a long name.
+pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl Display, i16)>) {
     if broker.audit.is_on() {
         let mut errors = Vec::new();
         let items = items
@@ -49,10 +51,11 @@ fn write(broker: &Broker, call: &Call, lists: Vec<Vec<String>>, errors: Vec<Erro
     let event = if may_be_done { Event::Change } else { Event::Refused };
     let result: Value = match errors.iter().all(|error| *error == ErrorCode::None) {
         true => "done".into(),
-        false => listed(errors.iter().map(|error| error.name().to_owned()), 1).concat().into(),
+        false => listed(errors.iter().map(|error| error.name()), 1).concat().into(),
     };
     for what in lists {
         broker.audit.note(
+            broker.io().wall_clock_ms(),
             event,
             &call.client.who(),
             || json!({ "api": call.api_key.name(), "what": what, "result": result }),
@@ -126,7 +129,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
 
 fn config(resource: &ConfigResource, name: &str, operation: i8, value: Option<&str>) -> String {
     let is_plain = match resource {
-        ConfigResource::Broker(_) => broker_configs::is_known(name) && !broker_configs::is_secret(name),
+        ConfigResource::Broker(_) => broker_configs::may_be_shown(name),
         _ => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
     };
     let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");

@@ -3,7 +3,9 @@
 use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use engine::io::Instant;
 use engine::io::local::Bell;
 use engine::metadata::acls::Subject;
 use engine::metadata::brokers::EndpointType;
@@ -11,13 +13,8 @@ use futures_lite::future;
 
 use crate::security::audit::Who;
 use crate::security::listener::Listener;
+use crate::security::principal::{ANONYMOUS, principal_of, user_of};
 use crate::security::sasl::Identity;
-
-/// What stands before the name in a principal.
-const USER: &str = "User:";
-
-/// The name of a user who has not authenticated.
-pub const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Whether anybody waits for answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +32,8 @@ pub struct Client {
     /// Its principal, `User:name`, once it is known.
     principal: OnceCell<String>,
     is_by_token: Cell<bool>,
+    /// When it has to have authenticated again.
+    pub session_end: Cell<Option<Instant>>,
     /// The address that it comes from.
     pub address: IpAddr,
     /// That address as ACLs write it.
@@ -58,6 +57,7 @@ impl Client {
         Client {
             principal: OnceCell::new(),
             is_by_token: Cell::new(false),
+            session_end: Cell::new(None),
             address,
             host: address.to_string(),
             peer,
@@ -71,14 +71,14 @@ impl Client {
 
     /// It has shown who it is, for the first time or again.
     pub fn know(&self, identity: Identity) {
-        self.principal.get_or_init(|| format!("{USER}{}", identity.user));
+        self.principal.get_or_init(|| principal_of(&identity.user));
         assert_eq!(self.user(), identity.user, "a connection has one user");
         self.is_by_token.set(identity.is_by_token);
     }
 
     /// Its name, once it is known.
     pub fn known_user(&self) -> Option<&str> {
-        self.principal.get().map(|principal| &principal[USER.len()..])
+        self.principal.get().map(|principal| user_of(principal))
     }
 
     /// Its name, or until it is known that of nobody.
@@ -89,6 +89,12 @@ impl Client {
     /// Whether it has shown a delegation token.
     pub fn is_by_token(&self) -> bool {
         self.is_by_token.get()
+    }
+
+    /// Until when a request may wait for records from `now` on: as long as it asks for, and no longer than the session lasts.
+    pub fn waits_until(&self, now: Instant, max_wait_ms: i32) -> Instant {
+        let wanted = now + Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0));
+        self.session_end.get().map_or(wanted, |end| end.min(wanted))
     }
 
     /// The client as ACLs know it.

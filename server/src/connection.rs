@@ -257,7 +257,7 @@ impl Connection {
                 let call = Call::open(frame, held, self.client.clone(), broker.quotas.clone()).map_err(End::Refused)?;
                 self.admit(call.overlap(), bytes).await?;
                 self.unmuted().await;
-                match authenticator.filter(|authenticator| !authenticator.lets_pass(call.api, broker.io().now())) {
+                match authenticator.filter(|authenticator| !authenticator.lets_pass(&call, broker.io().now())) {
                     Some(authenticator) => Box::pin(authenticator.answer(broker, &call))
                         .await
                         .map(|answer| Pending::Answered(Some(answer))),
@@ -807,7 +807,10 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
     while !broker.is_stopping() {
         broker.io().sleep(limits::JANITOR_INTERVAL).await;
         allocator::give_back();
-        broker.audit.tick();
+        broker.audit.tick(broker.io().wall_clock_ms());
+        if broker.io().core() == 0 {
+            broker.config.security.audit.tick(broker.io().wall_clock_ms());
+        }
         let now = broker.io().now();
         let exceeded = broker.core.accounts().exceeded();
         debug_assert!(

@@ -131,8 +131,28 @@ async fn room_for_many(broker: &Broker, call: &Call) {
         let bytes = (call.size() * limits::UNPACKED_FACTOR).min(accounts.limit(Memory::Replies));
         let mut held = accounts.nothing(Memory::Replies);
         wait_for_memory(broker, &call.client, &mut held, bytes).await;
-        call.unpacked.replace(Some(held));
+        call.unpacked.borrow_mut().push(held);
     }
+}
+
+/// Memory for what the answer to a fetch says besides its records, if that may be much; gives whether it may. Such an answer can lie
+/// behind others that are not read, and a request of a few bytes has one for all of its session. As everywhere, the memory of answers is
+/// taken before that of [`room_for_many`]: else each could wait for the other.
+async fn room_for_frame(broker: &Broker, call: &Call) -> bool {
+    let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
+    let bytes = match call.api_key {
+        ApiKey::Fetch => of_request + handlers::fetch::session_bytes(broker, call),
+        ApiKey::ShareFetch => of_request,
+        _ => 0,
+    };
+    let is_much = memory_of(bytes) == Memory::Answers;
+    if is_much {
+        let accounts = broker.core.accounts();
+        let mut held = accounts.nothing(Memory::Answers);
+        wait_for_memory(broker, &call.client, &mut held, bytes.min(accounts.limit(Memory::Answers) / 2)).await;
+        call.unpacked.borrow_mut().push(held);
+    }
+    is_much
 }
 
 /// Whether a request can be served twice.
@@ -259,6 +279,7 @@ fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
         if waits_for_members && !call.may_wait(of_task.core.accounts(), 0) {
             tracing::debug!("a request of a group waits with memory of requests");
         }
+        let has_large_frame = room_for_frame(&of_task, &call).await;
         room_for_many(&of_task, &call).await;
         let mut served = pin!(serve_timed(&of_task, &call));
         let answer = match waits_for_members {
@@ -266,16 +287,21 @@ fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
                 Some(answer) => answer,
                 // The group has heard of it, and keeps its member until the session's end.
                 None => {
-                    call.unpacked.replace(None);
+                    call.unpacked.take();
                     call.client.unless_it_leaves(served).await.unwrap_or_else(|| Ok(Answer::hang_up()))
                 }
             },
             false => served.await,
         };
-        let answer = answer.unwrap_or_else(|refusal| {
+        let mut answer = answer.unwrap_or_else(|refusal| {
             tracing::debug!(%refusal, "a request is refused");
             Answer::hang_up()
         });
+        if let Some(held) =
+            answer.held.as_mut().filter(|_| has_large_frame && memory_of(answer.memory) == Memory::Answers)
+        {
+            held.hold(answer.memory);
+        }
         call.count(&answer);
         sender.send(answer);
     });

@@ -76,6 +76,9 @@ pub const PIECE_WITH_ROOM: usize = 1 << 20;
 /// wait for what others upload.
 pub const SMALL_REQUEST: usize = 64 << 10;
 
+/// The answer to a fetch, without records, is no more than so many times its request.
+pub const ANSWERED_FACTOR: usize = 3;
+
 /// What a request is unpacked into, and its answer, may take so many times its size: a topic's name of two letters takes
 /// five bytes in a Metadata request, and some 250 when it is read and answered.
 pub const UNPACKED_FACTOR: usize = 50;
@@ -207,6 +210,9 @@ pub const STORES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// From so many days before the end of a certificate the log tells of it, once a day.
 pub const EXPIRY_WARNING_DAYS: i64 = 14;
+
+/// How long a start waits for the keys that sign tokens. Clients of other mechanisms do not need them.
+pub const JWKS_AT_START: Duration = Duration::from_secs(2);
 
 /// The least time between two fetches of the keys that sign tokens.
 pub const JWKS_PAUSE: Duration = Duration::from_secs(1);

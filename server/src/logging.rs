@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Mutex, OnceLock};
 
 use engine::io::uring;
 use tracing_subscriber::EnvFilter;
@@ -29,6 +29,8 @@ enum Said {
 
 /// Unset if there is no thread: then who says something writes it.
 static SAID: OnceLock<Sender<Said>> = OnceLock::new();
+/// Where the lines of the audit are sent, and what answers an empty one when all before it are written.
+static AUDIT: Mutex<Option<(SyncSender<String>, Receiver<()>)>> = Mutex::new(None);
 /// Lines that are not written yet.
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 /// Lines that were lost since the last that was written.
@@ -59,10 +61,15 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
     let (path, (sender, lines)) = (path.to_owned(), sync_channel::<String>(AUDIT_LINES));
     let cannot = |error| format!("The audit cannot be written to {}: {error}. See --audit-log.", path.display());
     let mut file = (path != Path::new("-")).then(|| open_audit(&path)).transpose().map_err(cannot)?;
-    let of_thread = path.clone();
+    let (of_thread, (is_through, through)) = (path.clone(), channel());
+    *AUDIT.lock().expect("no holder of the lock panics") = Some((sender.clone(), through));
     let write = move || {
         let mut has_failed = false;
         for line in lines {
+            if line.is_empty() {
+                let _ = is_through.send(());
+                continue;
+            }
             // Who rotates it has moved it away, and may have made another.
             if let Some(file) = file.as_mut().filter(|file| !is_at(file, &of_thread))
                 && let Ok(new) = open_audit(&of_thread)
@@ -89,10 +96,14 @@ fn is_at(file: &File, path: &Path) -> bool {
     own == there
 }
 
-/// Says why the process ends, however much waits, and waits until all is written, or [`LOG_PATIENCE`] is over.
+/// Says why the process ends, however much waits, and waits until the audit and the log are written, each for [`LOG_PATIENCE`] at most.
 pub fn finish(last_words: Option<&str>) {
     if let Some(words) = last_words {
         say(format!("corelog: {words}\n").into_bytes());
+    }
+    if let Some((lines, through)) = AUDIT.lock().expect("no holder of the lock panics").take() {
+        drop(lines.try_send(String::new()));
+        let _ = through.recv_timeout(LOG_PATIENCE);
     }
     if let Some(said) = SAID.get() {
         let (written, all) = channel();

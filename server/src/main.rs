@@ -3,6 +3,7 @@
 //! The only place that chooses the production backend. Everything after the start is in the library.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
@@ -13,6 +14,7 @@ use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, Shared};
 use corelog::config::{Cli, Command, Settings, bearable_memory, check_address_space, check_descriptors};
 use corelog::cores::CorePlan;
+use corelog::security::audit::{Audit, Who};
 use corelog::security::certificates;
 use corelog::security::node::Security;
 use corelog::{logging, look, metrics, operate, run};
@@ -20,6 +22,7 @@ use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
 use engine::limits::{LEAST_MEMORY_PER_CORE, SMALLEST_JOURNAL};
+use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 
@@ -112,8 +115,23 @@ fn security(settings: &Settings, of_broker: &BrokerSettings) -> Result<Security,
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
     let by_default = (security.has_secured_listener() || has_acls).then_some(Path::new("-"));
     let audit_log = settings.audit_log.as_deref().or(by_default).filter(|path| *path != Path::new("off"));
-    security.audit = audit_log.map(logging::start_audit).transpose()?;
+    security.audit = Arc::new(Audit::new(audit_log.map(logging::start_audit).transpose()?));
+    if let Some(cluster) = &settings.cluster {
+        let audit = security.audit.clone();
+        cluster.trust.set_witness(move |peer, reason| {
+            let who = Who { principal: None, peer, listener: CLUSTER_LISTENER };
+            audit.note_failure(uring::wall_clock_ms(), &who, "TLS", reason);
+        });
+    }
+    settings.data_dirs.iter().for_each(|dir| warn_if_open(dir));
     Ok(security)
+}
+
+/// The broker makes its own directories 0700. One that was there is the operator's, and may be a mount point.
+fn warn_if_open(dir: &Path) {
+    if dir.metadata().is_ok_and(|it| it.mode() & 0o002 != 0) {
+        tracing::warn!("every user of this machine can replace what is in {0}; chmod 700 {0}", dir.display());
+    }
 }
 
 /// The shards spin as asked for; the metadata never does where it would take the time from a shard.

@@ -12,12 +12,13 @@ mod exposition;
 mod process;
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use engine::io::{Instant, uring};
+use engine::link::crowd::who_gives_way;
 use engine::stats::CoreStats;
 use rustls::ServerConnection;
 
@@ -27,6 +28,8 @@ use crate::cores::CorePlan;
 use crate::limits::{
     ACCEPT_PAUSE, HEARTBEAT_PATIENCE, METRICS_AT_ONCE, METRICS_HEADERS, METRICS_PATIENCE, METRICS_REQUEST_BYTES,
 };
+use crate::security::audit::Who;
+use crate::security::node::METRICS_LISTENER;
 
 /// Listens where the settings say, if anywhere.
 ///
@@ -83,26 +86,26 @@ impl Watch {
     fn serve(self: &Arc<Watch>, listener: &TcpListener) {
         loop {
             match listener.accept() {
-                Ok((stream, peer)) => self.answer_beside(Arc::new(stream), peer.ip()),
+                Ok((stream, peer)) => self.answer_beside(Arc::new(stream), peer),
                 Err(_) => std::thread::park_timeout(ACCEPT_PAUSE),
             }
         }
     }
 
-    /// Answers on another thread. If there are too many, the oldest of the address with most is ended first.
-    fn answer_beside(self: &Arc<Watch>, stream: Arc<TcpStream>, address: IpAddr) {
+    /// Answers on another thread. If there are too many, one is ended first.
+    fn answer_beside(self: &Arc<Watch>, stream: Arc<TcpStream>, peer: SocketAddr) {
         let mut served = self.served();
         while served.len() >= METRICS_AT_ONCE {
-            let of = |address: &IpAddr| served.iter().filter(|(other, _)| other == address).count();
-            let (_, oldest) = served.iter().rev().max_by_key(|(address, _)| of(address)).expect("there are many");
+            let place = who_gives_way(served.iter().map(|(address, _)| *address));
+            let (_, oldest) = &served[place.expect("there are many")];
             drop(oldest.shutdown(Shutdown::Both));
             served = self.ended.wait(served).expect("no holder of the lock panics");
         }
-        served.push((address, stream.clone()));
+        served.push((peer.ip(), stream.clone()));
         let watch = self.clone();
         let body = move || {
             // Who leaves early, or never asks, misses only the own answer.
-            drop(watch.answer(&stream));
+            drop(watch.answer(&stream, peer));
             watch.served().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
             watch.ended.notify_one();
         };
@@ -115,22 +118,26 @@ impl Watch {
         self.served.lock().expect("no holder of the lock panics")
     }
 
-    fn answer(&self, stream: &TcpStream) -> io::Result<()> {
+    fn answer(&self, stream: &TcpStream, peer: SocketAddr) -> io::Result<()> {
         let mut stream =
             Timed { stream, end: uring::now() + 2 * METRICS_PATIENCE, last_read: uring::now() + METRICS_PATIENCE };
         let Some(tls) = self.config.security.metrics.as_ref().and_then(|guard| guard.tls.as_ref()) else {
-            return self.talk(&mut stream);
+            return self.talk(&mut stream, peer);
         };
         let mut session = ServerConnection::new(tls.config()).map_err(io::Error::other)?;
-        self.talk(&mut rustls::Stream::new(&mut session, &mut stream))?;
+        self.talk(&mut rustls::Stream::new(&mut session, &mut stream), peer)?;
         session.send_close_notify();
         session.complete_io(&mut stream).map(drop)
     }
 
-    fn talk(&self, stream: &mut (impl Read + Write)) -> io::Result<()> {
+    fn talk(&self, stream: &mut (impl Read + Write), peer: SocketAddr) -> io::Result<()> {
         let mut challenge = String::new();
         let (status, kind, body) = match (read_request(stream)?, &self.config.security.metrics) {
             (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
+                let who = Who { principal: None, peer, listener: METRICS_LISTENER };
+                let reason =
+                    if request.authorization.is_empty() { "it has shown nothing" } else { "its secret is wrong" };
+                self.config.security.audit.note_failure(uring::wall_clock_ms(), &who, guard.scheme(), reason);
                 challenge = format!("WWW-Authenticate: {} realm=\"corelog\"\r\n", guard.scheme());
                 ("401 Unauthorized", PLAIN, "see --metrics-auth\n".to_owned())
             }

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use engine::controller::scram::ScramAlteration;
 use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::{Class, Io};
+use engine::io::{Class, Io, local};
 use engine::metadata::scram::{ScramMechanism, Secret};
+use futures_lite::future;
 
 use crate::broker::Broker;
 use crate::limits;
@@ -32,13 +33,17 @@ pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
         read.map_err(|why| {
             format!("A store that was set while this broker ran is of no use: {why}. Put it right, and start again.")
         })?;
-        let mut stores = Stores::default();
-        stores.reload(broker).await;
-        io.spawn(Class::Background, stores.watch(broker.clone()));
+        io.spawn(Class::Background, Stores::default().watch(broker.clone()));
     }
+    let mut first_fetches = Vec::new();
     for listener in security.listeners.iter().filter(|listener| jwks(listener).is_some()) {
-        let fetched = fetch(io, listener).await;
+        let (fetched, first_fetch) = local::oneshot();
         io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), fetched));
+        first_fetches.push(first_fetch);
+    }
+    let deadline = io.now() + limits::JWKS_AT_START;
+    for first_fetch in first_fetches {
+        future::or(async { _ = first_fetch.await }, io.sleep_until(deadline)).await;
     }
     begin_scram(broker).await
 }
@@ -52,7 +57,7 @@ struct Stores {
 
 impl Stores {
     async fn watch(mut self, broker: Rc<Broker>) {
-        let (mut offset, mut next_look) = (broker.image().offset, broker.io().now() + limits::STORES_INTERVAL);
+        let (mut offset, mut next_look) = (broker.image().offset, broker.io().now());
         loop {
             broker.io().sleep(limits::JANITOR_INTERVAL).await;
             let is_new = std::mem::replace(&mut offset, broker.image().offset) != offset
@@ -120,8 +125,10 @@ async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
     io.beside(move || jwks(&listener).map_or(Ok(()), Jwks::fetch)).await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// `fetched` is how the first fetch went.
-async fn refresh_keys(io: Io, listener: Arc<Listener>, mut fetched: Result<(), String>) {
+/// `tried` is told when the first fetch is over.
+async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>) {
+    let mut fetched = fetch(&io, &listener).await;
+    tried.send(());
     let (keys, mut failures) = (jwks(&listener).expect("it has keys"), 0);
     let refresh = if keys.is_file() { keys.refresh.min(limits::STORES_INTERVAL) } else { keys.refresh };
     loop {
@@ -151,12 +158,11 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, mut fetched: Result<(), S
 /// Has the metadata hold what SCRAM needs. Without a controller it waits for one.
 async fn begin_scram(broker: &Broker) -> Result<(), String> {
     let (security, random) = (&broker.config.security, || broker.io().random_u64());
-    let has_scram = security.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram());
     let users = if broker.image().scram.is_empty() { &security.first_users[..] } else { &[] };
     if users.len() < security.first_users.len() {
         tracing::info!("--scram-users is not read into a cluster that has users; change them by kafka-configs");
     }
-    if users.is_empty() && !(has_scram && broker.image().scram_secret.0.is_empty()) {
+    if users.is_empty() && !(security.has_scram() && broker.image().scram_secret.0.is_empty()) {
         return Ok(());
     }
     let mut first = Vec::new();

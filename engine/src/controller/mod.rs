@@ -203,7 +203,7 @@ impl Controller {
         let after = after.with(&following);
         context.records.extend(following);
         let records = context.records;
-        match self.has_memory_for(&after) || makes_internal(&records) {
+        match self.has_memory_for(request, &after) || makes_internal(&records) {
             true => Decision { records, reply, after },
             false => {
                 let why = "The broker has no memory for more configs, ACLs, quotas and credentials: remove some, or give it \
@@ -214,9 +214,17 @@ impl Controller {
         }
     }
 
-    /// Whether settings stay within their bound, or at least do not grow.
-    fn has_memory_for(&self, after: &Controller) -> bool {
-        after.image.setting_bytes <= self.most.setting_bytes.max(self.image.setting_bytes)
+    /// Whether settings stay within their bound, or at least do not grow. Its last quarter is for what keeps clients in check: who has
+    /// filled the rest with the configs of own topics can still be denied.
+    fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
+        use ControllerRequest as R;
+        let kept = match request {
+            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::BeginScram { .. } => {
+                0
+            }
+            _ => self.most.setting_bytes / 4,
+        };
+        after.image.setting_bytes <= (self.most.setting_bytes - kept).max(self.image.setting_bytes)
     }
 
     /// This controller after its own records. Their offset is not known before they are in the log.

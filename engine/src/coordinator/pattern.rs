@@ -2,7 +2,8 @@
 //!
 //! A pattern is read as RE2/J 1.8 reads it, and written anew for the `regex-automata` crate without its flags: each
 //! piece of the translation means the same wherever it stands. What RE2/J refuses is refused, and what it takes
-//! is taken, unless the compiled pattern needs more than [`PATTERN_BYTES`] or groups are nested too deeply.
+//! is taken, unless the compiled pattern needs more than [`PATTERN_BYTES`], its classes take too long to be built, or groups are
+//! nested too deeply.
 //! Invariant: names match as a whole or not at all. `pattern/re2j.txt` holds what RE2/J says of some hundred patterns.
 
 use regex_automata::meta::Regex;
@@ -53,6 +54,18 @@ const LONGEST_COUNT: usize = 24;
 /// Bytes of the longest name of a class, with its brackets.
 const LONGEST_CLASS: usize = 12;
 
+/// What the classes of a pattern may cost together, in about 100 µs. The library builds them before its own bound has a say.
+const MOST_COST: usize = 512;
+
+/// That of a class of Unicode.
+const COST_OF_TABLE: usize = 1;
+
+/// That of ignoring case in a class that may hold most characters: each of them is looked at.
+const COST_OF_FOLDING: usize = 50;
+
+/// A range of more characters counts as such a class.
+const NARROW_RANGE: u32 = 256;
+
 type Parsed<T> = Result<T, &'static str>;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -82,6 +95,8 @@ struct Translator<'p> {
     is_repeatable: bool,
     /// Whether a repetition was read last.
     is_repeated: bool,
+    /// See [`MOST_COST`].
+    cost: usize,
 }
 
 impl<'p> Translator<'p> {
@@ -95,6 +110,7 @@ impl<'p> Translator<'p> {
             names: Vec::new(),
             is_repeatable: false,
             is_repeated: false,
+            cost: 0,
         }
     }
 
@@ -105,6 +121,9 @@ impl<'p> Translator<'p> {
         }
         if !self.open.is_empty() {
             return Err(MISSING_PAREN);
+        }
+        if self.cost > MOST_COST {
+            return Err("it has too many large classes");
         }
         self.translated.push_str(")\\z");
         Ok(self.translated)
@@ -303,10 +322,17 @@ impl<'p> Translator<'p> {
 
     /// A class, from its inside in the translation's dialect.
     fn bracketed(&mut self, sign: &str, inside: &str) {
+        if inside.contains(ANY) || inside.contains("\\p") {
+            self.charge_folding();
+        }
         match self.flags.ignores_case {
             true => self.atom(0, &format!("(?i:[{sign}{inside}])")),
             false => self.atom(0, &format!("[{sign}{inside}]")),
         }
+    }
+
+    fn charge_folding(&mut self) {
+        self.cost += if self.flags.ignores_case { COST_OF_FOLDING } else { 0 };
     }
 
     /// A class in brackets.
@@ -314,7 +340,7 @@ impl<'p> Translator<'p> {
         self.skip(1);
         let is_negated = self.eat("^");
         let mut inside = String::new();
-        let mut is_first = true;
+        let (mut is_first, mut is_wide) = (true, false);
         while is_first || !self.rest.starts_with(']') {
             is_first = false;
             if let Some(class) = self.named_class()? {
@@ -334,7 +360,11 @@ impl<'p> Translator<'p> {
                     return Err(INVALID_RANGE);
                 }
             }
+            is_wide |= high - low > NARROW_RANGE;
             push_range(&mut inside, low, high);
+        }
+        if is_wide || inside.contains('^') {
+            self.charge_folding();
         }
         self.skip(1);
         match (inside.is_empty(), is_negated) {
@@ -413,6 +443,7 @@ impl<'p> Translator<'p> {
             Some(name) => (!is_negated, name),
             None => (is_negated, name),
         };
+        self.cost += COST_OF_TABLE;
         let class = match name {
             "Any" => ANY.to_owned(),
             // No name holds half of a surrogate pair.
@@ -657,6 +688,12 @@ mod tests {
         for pattern in ["(a{1000}){1000}", "((.{100}){100}){100}", "(\\pL{1000}){100}"] {
             assert!(Pattern::compile(pattern).is_err(), "{pattern} is as large as it is when it is written out");
         }
+        for class in ["[ -\u{10ffff}]", r"\pL", r"[\Wa]", "[a[:^digit:]]", r"\x{D800}"] {
+            assert!(Pattern::compile(&format!("(?i){class}{class}")).is_ok());
+            let many = Pattern::compile(&format!("(?i){}", class.repeat(20)));
+            assert_eq!(many.expect_err("it would stall a core"), "it has too many large classes");
+        }
+        assert!(Pattern::compile(&r"\pL{0}".repeat(1000)).is_err());
         assert!(Pattern::compile(&"(".repeat(30_000)).is_err());
         assert!(Pattern::compile(&format!("{}a{}", "(".repeat(15_000), ")".repeat(15_000))).is_err());
         assert!(Pattern::compile(&format!("{}a{}", "(".repeat(200), ")".repeat(200))).is_ok());

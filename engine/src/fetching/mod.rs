@@ -24,7 +24,7 @@ pub(crate) const NO_SESSION: i32 = 0;
 /// The epoch of a request that opens a session.
 pub(crate) const FIRST_EPOCH: i32 = 0;
 /// The epoch of a request that wants no session, or ends one.
-pub(crate) const LAST_EPOCH: i32 = -1;
+pub const LAST_EPOCH: i32 = -1;
 
 /// How a topic is named: by name up to Fetch v12, by id from v13. A session never mixes the two.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -161,6 +161,11 @@ impl FetchSessions {
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
+    }
+
+    /// What the session with that id holds, which is more than its partitions take in an answer; 0 if there is none.
+    pub fn bytes_of(&self, id: i32) -> usize {
+        self.sessions.get(&id).map_or(0, |session| session.held.bytes())
     }
 
     /// Takes in a request.

@@ -1,5 +1,6 @@
 //! A walk through data directories that finds what is not as it was written.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -18,6 +19,7 @@ use crate::log::segment::{self, SavedProducers, Segment};
 use crate::log::transaction_index;
 use crate::metadata::MetadataImage;
 use crate::node::losses;
+use crate::protocol::Uuid;
 
 /// Told how many bytes have been read, of how many.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
@@ -45,7 +47,7 @@ pub async fn verify(
     }
     // A broker without a vote keeps no metadata: its partitions are those whose directories say so, and no start can be foreseen.
     let has_metadata = !image.cluster_id.is_empty();
-    let labelled = if has_metadata { Vec::new() } else { labelled_directories(io, data_dirs).await? };
+    let labelled = if has_metadata { BTreeMap::new() } else { labelled_directories(io, data_dirs).await? };
     if !is_in_use && has_metadata {
         verify_start(io, data_dirs, &image, &mut tell).await?;
     }
@@ -53,7 +55,7 @@ pub async fn verify(
     let all = records.values().flat_map(|record| &record.segments).map(|segment| segment.size).sum();
     let mut read = 0;
     for (id, record) in &records {
-        let name = match labelled.iter().find(|(_, label)| label.is_of(*id)) {
+        let name = match labelled.get(&id.topic_id).into_iter().flatten().find(|(_, label)| label.is_of(*id)) {
             Some((name, _)) => name.clone(),
             None if image.has_partition(id.topic_id, id.partition) => name_of(&image, *id),
             None => continue,
@@ -87,13 +89,15 @@ pub async fn verify(
     Ok(found)
 }
 
-/// The directories in the data directories, each by its name and with what it says of itself.
-async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(String, Label)>> {
-    let mut all = Vec::new();
+/// The directories in the data directories by their topics, each by its name and with what it says of itself.
+async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Uuid, Vec<(String, Label)>>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
     for data_dir in data_dirs {
         for entry in io.read_dir(data_dir).await?.into_iter().filter(|entry| entry.is_dir) {
             let label = Label::of(io, &data_dir.join(&entry.name)).await.unwrap_or_default();
-            all.push((entry.name, label));
+            if let Some(topic_id) = label.topic_id {
+                all.entry(topic_id).or_default().push((entry.name, label));
+            }
         }
     }
     Ok(all)

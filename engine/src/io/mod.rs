@@ -31,7 +31,7 @@ use rustls::pki_types::CertificateDer;
 use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
 
-pub use pace::{BYTES_COPIED_PER_COST, BYTES_PER_COST, MeasuredPace, Pace, TURN};
+pub use pace::{BYTES_COPIED_PER_COST, BYTES_PER_COST, MeasuredPace, Pace, Ration, TURN};
 
 /// Milliseconds since 1970 in whole seconds, rounded up; at least 1.
 pub(crate) fn seconds(wall_clock_ms: i64) -> u32 {
@@ -597,7 +597,16 @@ impl Stream {
     /// `InvalidData` with the error of rustls if they do not, after the peer was told.
     pub async fn handshake(&self) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
-        Box::pin(tls.handshake(&self.socket)).await
+        Box::pin(tls.handshake(&self.socket, None)).await
+    }
+
+    /// The same with a stranger, whose hello is answered out of `ration`: that takes a signature and an exchange of keys.
+    ///
+    /// # Errors
+    /// As [`Stream::handshake`].
+    pub async fn handshake_by(&self, ration: &Ration) -> io::Result<()> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        Box::pin(tls.handshake(&self.socket, Some(ration))).await
     }
 
     /// The certificates that the peer has shown in the handshake. It has proved the first to be its own.
@@ -649,8 +658,7 @@ impl Stream {
 
     /// Whether the peer has ended its side or is gone, also while what it sent before is unread. Costs a system call.
     pub fn peer_has_ended(&self) -> bool {
-        let socket = &self.socket;
-        backend!(socket, StreamBackend, stream => stream.peer_has_ended())
+        self.socket.peer_has_ended()
     }
 
     /// How many bytes have come that nobody has read; under TLS no fewer.
@@ -671,6 +679,10 @@ impl Stream {
 }
 
 impl Socket {
+    fn peer_has_ended(&self) -> bool {
+        backend!(self, StreamBackend, stream => stream.peer_has_ended())
+    }
+
     async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
         loop {
             let result;

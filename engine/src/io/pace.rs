@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use super::local::Line;
 use super::{Instant, Io};
 
 /// The cost of one turn. A cost of one is about a microsecond: an item that is looked up and answered, or
@@ -98,5 +99,31 @@ impl MeasuredPace {
         }
         self.began = self.io.now();
         !self.left.is_zero()
+    }
+}
+
+/// A third of a core for pieces of work that strangers ask for, and that cannot be cut into turns.
+///
+/// They are done one at a time, in the order of their coming, with a rest after each. So a request meets one of them now and then, and
+/// not all that have arrived together at each of its hops.
+pub struct Ration {
+    io: Io,
+    line: Line,
+    rested_at: Cell<Instant>,
+}
+
+impl Ration {
+    /// One of this core.
+    pub fn new(io: &Io) -> Ration {
+        Ration { io: io.clone(), line: Line::default(), rested_at: Cell::default() }
+    }
+
+    /// What `piece` gives, when its time has come.
+    pub(super) async fn spend<T>(&self, piece: impl FnOnce() -> T) -> T {
+        let _turn = self.line.turn().await;
+        self.io.sleep_until(self.rested_at.get()).await;
+        let (began, done) = (self.io.now(), piece());
+        self.rested_at.set(began + self.io.now().since(began) * 3);
+        done
     }
 }

@@ -13,7 +13,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustls::Connection;
 
 use super::local::Bell;
-use super::{Socket, advance};
+use super::{Ration, Socket, advance};
 
 /// What a record holds at most, in bytes (RFC 8446, 5.1).
 const RECORD_BYTES: usize = 16 << 10;
@@ -73,7 +73,7 @@ impl Session {
         self.arrived.borrow().len() + 2 * RECORD_BYTES
     }
 
-    pub(super) async fn handshake(&self, socket: &Socket) -> io::Result<()> {
+    pub(super) async fn handshake(&self, socket: &Socket, ration: Option<&Ration>) -> io::Result<()> {
         let mut fed = Ok(());
         loop {
             // After a failure this is the alert that tells the peer why.
@@ -85,7 +85,14 @@ impl Session {
             if self.arrived.borrow().is_empty() && self.receive(socket, 0).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            fed = self.feed().map(drop);
+            let is_hello = self.tls.borrow().negotiated_cipher_suite().is_none();
+            // In a flood most have left, or were turned out, before their time has come.
+            let feed_if_there =
+                || if socket.peer_has_ended() { Err(io::ErrorKind::UnexpectedEof.into()) } else { self.feed() };
+            fed = match ration.filter(|_| is_hello) {
+                Some(ration) => ration.spend(feed_if_there).await.map(drop),
+                None => self.feed().map(drop),
+            };
         }
     }
 

@@ -44,6 +44,15 @@ pub fn now() -> Instant {
     Instant(system::monotonic_ns())
 }
 
+/// Likewise that of [`super::Io::wall_clock_ms`].
+#[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
+pub fn wall_clock_ms() -> i64 {
+    match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
+        Ok(since) => since.as_millis() as i64,
+        Err(before) => -(before.duration().as_millis() as i64),
+    }
+}
+
 /// What the tasks of one core share.
 struct Core {
     index: usize,
@@ -205,12 +214,8 @@ impl UringIo {
     }
 
     /// See [`super::Io::wall_clock_ms`].
-    #[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
     pub(crate) fn wall_clock_ms(&self) -> i64 {
-        match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
-            Ok(since) => since.as_millis() as i64,
-            Err(before) => -(before.duration().as_millis() as i64),
-        }
+        wall_clock_ms()
     }
 
     /// See [`super::Io::random_u64`].

@@ -4,6 +4,7 @@
 //! Knows no messages: those of replication and of the quorum stand with them.
 
 pub mod connection;
+pub mod crowd;
 pub mod field;
 pub mod frame;
 pub mod peers;

@@ -16,6 +16,7 @@ use futures_lite::future::or;
 use super::connection::{
     self, BLANK_FRAME_BYTES, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route, SILENCE,
 };
+use super::crowd::who_gives_way;
 use super::field::Field;
 use super::frame::Sender;
 use super::trust::{self, Trust};
@@ -227,20 +228,19 @@ impl<M: Field + 'static> Peers<M> {
         accepted.from.get().filter(|from| self.is_of_cluster(*from)).map(|from| from.node_id)
     }
 
-    /// The oldest of the address with most goes first: a flood from elsewhere leaves a node the time for its handshake.
+    /// Ends connections of a node, or of strangers, until there are `most`.
     fn keep_newest(&self, of: Option<i32>, most: usize) {
         let accepted = self.accepted.borrow();
         let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == of).collect();
         while kept.len() > most {
-            let held = |place: &usize| kept.iter().filter(|it| it.address == kept[*place].address).count();
             // A node may have moved: then its newest are meant.
-            let oldest = if of.is_none() { (0..kept.len()).rev().max_by_key(held) } else { None };
+            let oldest = if of.is_none() { who_gives_way(kept.iter().map(|it| it.address)) } else { None };
             kept.remove(oldest.unwrap_or(0)).stream.shutdown();
         }
     }
 
     async fn serve(self: Rc<Self>, number: u64, accepted: Rc<Accepted>, address: SocketAddr) {
-        let served = self.serve_opened(&accepted).await;
+        let served = self.serve_opened(&accepted, address).await;
         self.warn_of_mistrust(&address, &served);
         self.accepted.borrow_mut().remove(&number);
         let Accepted { stream, .. } = Rc::into_inner(accepted).expect("nobody else has it any more");
@@ -254,9 +254,11 @@ impl<M: Field + 'static> Peers<M> {
     }
 
     /// Until the connection ends, or turns out to be a shard's.
-    async fn serve_opened(&self, accepted: &Accepted) -> io::Result<(Sender, Route)> {
+    async fn serve_opened(&self, accepted: &Accepted, address: SocketAddr) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
-        connection::within(io, SILENCE, trust::meet(stream)).await?;
+        connection::within(io, SILENCE, trust::meet(stream))
+            .await
+            .inspect_err(|error| self.trust.tell(address, error))?;
         let opening = connection::read(io, stream, |from| self.most_bytes(from).map(|_| BLANK_FRAME_BYTES));
         let (from, Opening { to, channel }, _) = connection::within(io, SILENCE, opening).await?;
         match channel {

@@ -4,8 +4,9 @@
 //! Clients may have certificates of the same authority, and so its signature alone is not enough. Every node is trusted alike: one
 //! can say that it is another.
 
-use std::io;
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::{fmt, io};
 
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
@@ -17,8 +18,20 @@ use crate::io::Stream;
 pub const NODE_NAME: &str = "corelog-node";
 
 /// What a node shows and believes, at both ends of a connection. Clones share it. By default it is nothing: everyone is believed.
-#[derive(Debug, Clone, Default)]
-pub struct Trust(Arc<Mutex<Option<Configs>>>);
+#[derive(Clone, Default)]
+pub struct Trust {
+    configs: Arc<Mutex<Option<Configs>>>,
+    witness: Arc<OnceLock<Witness>>,
+}
+
+/// Is told from where a peer has come that is not taken for a node, and why.
+type Witness = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
+
+impl fmt::Debug for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trust").finish_non_exhaustive()
+    }
+}
 
 /// The server's has to require a certificate of the client.
 type Configs = (Arc<ServerConfig>, Arc<ClientConfig>);
@@ -26,7 +39,22 @@ type Configs = (Arc<ServerConfig>, Arc<ClientConfig>);
 impl Trust {
     /// These hold for new connections from now on.
     pub fn set(&self, configs: Configs) {
-        *self.0.lock().expect("no holder of the lock panics") = Some(configs);
+        *self.configs.lock().expect("no holder of the lock panics") = Some(configs);
+    }
+
+    /// Has `witness` told of each peer that is turned away from now on. It must not block.
+    ///
+    /// # Panics
+    /// If there is one already.
+    pub fn set_witness(&self, witness: impl Fn(SocketAddr, &str) + Send + Sync + 'static) {
+        assert!(self.witness.set(Box::new(witness)).is_ok(), "there is one witness");
+    }
+
+    /// A peer has failed [`meet`]. One that has only left is no news.
+    pub(super) fn tell(&self, peer: SocketAddr, error: &io::Error) {
+        if let Some(witness) = self.witness.get().filter(|_| error.kind() == io::ErrorKind::InvalidData) {
+            witness(peer, &error.to_string());
+        }
     }
 
     /// `stream`, which this node has opened, under TLS if there is any. [`meet`] comes next.
@@ -42,7 +70,7 @@ impl Trust {
     }
 
     fn configs(&self) -> Option<Configs> {
-        self.0.lock().expect("no holder of the lock panics").clone()
+        self.configs.lock().expect("no holder of the lock panics").clone()
     }
 }
 

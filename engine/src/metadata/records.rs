@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
 use super::brokers::{Broker, Endpoint, Fence, Profile, Standing, Voter};
-use super::configs::broker_configs::{is_known, is_secret};
+use super::configs::broker_configs::may_be_shown;
 use super::configs::resource_configs::ResourceKind;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
@@ -232,7 +232,7 @@ impl MetadataRecord {
     /// As people are shown it: without the value of a config that is a secret, or may be one.
     pub fn shown(&self) -> String {
         match self {
-            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if is_secret(name) || !is_known(name) => {
+            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if !may_be_shown(name) => {
                 let value = Some("[hidden]".to_owned());
                 format!("{:?}", MetadataRecord::BrokerConfig { broker: *broker, name: name.clone(), value })
             }

@@ -18,15 +18,22 @@ impl Shard {
         ends
     }
 
-    pub(super) fn means_of_cut(&self) -> Means<'_> {
+    pub(super) fn means_of_cut(&self, id: PartitionId) -> Means<'_> {
         let (io, journal, failure) = (&self.io, &self.journal, &self.failure);
-        Means { io, journal, failure, places: &self.places, opened: &self.opened, has_others: self.cluster.is_some() }
+        Means {
+            io,
+            journal,
+            failure,
+            places: &self.places,
+            opened: &self.opened,
+            has_others: self.has_other_replicas(id),
+        }
     }
 
     pub(super) async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
         let log = self.partitions.borrow().get(&id).map(|partition| partition.log.clone());
         let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
-        let means = self.means_of_cut();
+        let means = self.means_of_cut(id);
         // Meanwhile checkpoints look at it, and wait for its end.
         self.watched.touch(&log, &mut log.borrow_mut());
         let mut tried = None;

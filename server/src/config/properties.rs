@@ -3,6 +3,7 @@
 //! The invariant: each of its settings acts, or is named in one warning, or refuses the start because leaving it out would let in
 //! whom Kafka keeps out.
 
+use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::{broker_configs, config_docs};
 
 use super::listeners::{protocol_of, split};
@@ -122,7 +123,7 @@ impl Serve {
         let own = Scope::of(names.split(',').next().unwrap_or_default().trim(), file).own();
         let stores = crate::security::stores::CONFIGS.iter().filter(|name| !name.ends_with(".type"));
         let stores: Vec<_> = stores
-            .filter_map(|name| Some((format!("listener.name.cluster.{name}"), own.text(name)?.to_owned())))
+            .filter_map(|name| Some((broker_configs::prefix_of(CLUSTER_LISTENER) + name, own.text(name)?.to_owned())))
             .collect();
         file.extend(stores);
         fill(&mut self.roles, roles);

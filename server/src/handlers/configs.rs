@@ -7,6 +7,7 @@ use engine::controller::describe::{ConfigEntry, describe as describe_resource};
 use engine::controller::request::{ConfigChange, ConfigResource};
 use engine::controller::{ControllerReply, ControllerRequest};
 use engine::io::Pace;
+use engine::metadata::configs::broker_configs::prefix_of;
 use engine::metadata::configs::config_docs;
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::describe_configs::{
@@ -25,7 +26,6 @@ use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::security::node::{is_of_security, is_of_stores};
-use crate::security::scope::prefix_of;
 use crate::security::tls::Tls;
 use crate::{changes, renewal};
 

@@ -15,6 +15,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::controller::topics::MAX_NAME_BYTES;
 use engine::fetching::{self as fetch_session, Opening, PartitionKey, Shown, TopicKey, Wanted};
 use engine::io::local::Receiver;
 use engine::io::{Instant, Pace};
@@ -30,17 +31,21 @@ use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, Reply
 
 use super::records::RecordsRoom;
 use super::route::{self, Fan, Group, Leaders};
-use crate::access::{authorize, authorize_again};
+use crate::access::{authorize, authorize_again, may_have_changed};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 use crate::quota::Kind;
 
+/// From this version on there are sessions (KIP-227).
+const WITH_SESSIONS: i16 = 7;
 /// From this version on followers answer too (KIP-392).
 const OF_ANY_REPLICA: i16 = 11;
 /// From this version on topics are named by id.
 const BY_ID: i16 = 13;
+/// From this version on the replica's id is a tagged field (KIP-903).
+const WITHOUT_REPLICA_ID: i16 = 15;
 /// From this version on the answer says where the leaders are (KIP-951).
 const NAMES_LEADERS: i16 = 16;
 
@@ -59,7 +64,7 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let image = broker.image();
     let mut gathering = Gathering::new(broker, call, &request, &fetch).await;
     gathering.read_all().await?;
-    let until = now + Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let until = call.client.waits_until(now, request.max_wait_ms);
     gathering.wait_until(call, until).await?;
     gathering.drop_revoked(call, &image);
     gathering.cut_to_size();
@@ -81,6 +86,14 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     };
     let answer = call.answer(&response)?;
     Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
+}
+
+/// What the session holds that a Fetch names, before the request is unpacked.
+pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
+    // Before the id stand the replica's, a wait, two bounds on bytes and the isolation level.
+    let before = if call.version < WITHOUT_REPLICA_ID { 17 } else { 13 };
+    let id = call.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| call.version >= WITH_SESSIONS);
+    id.map_or(0, |id| broker.fetch_sessions.borrow().bytes_of(i32::from_be_bytes(*id)))
 }
 
 /// Counts the bytes of an answer: how long the client shall be silent, and whether it may have them now. If
@@ -132,7 +145,10 @@ fn opening(request: &FetchRequest<'_>, version: i16) -> Opening {
             topic.partitions.iter().map(|partition| PartitionKey { topic: topic_key.clone(), partition: *partition }),
         );
     }
-    Opening { session_id: request.session_id, epoch: request.session_epoch, by_id, wanted, forgotten }
+    // A session would repeat a name that no topic can have in each answer.
+    let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
+    let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
+    Opening { session_id: request.session_id, epoch, by_id, wanted, forgotten }
 }
 
 /// One partition of a fetch.
@@ -403,7 +419,7 @@ impl<'a> Gathering<'a> {
 
     /// Leaves out what the client may not read any more since the image `before`: it may have waited for long.
     fn drop_revoked(&mut self, call: &Call, before: &MetadataImage) {
-        if self.broker.authorizer.is_none() || self.broker.image().offset == before.offset {
+        if !may_have_changed(self.broker, before) {
             return;
         }
         for part in &mut self.parts {
@@ -464,13 +480,12 @@ impl<'a> Gathering<'a> {
 fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey) -> Result<PartitionId, ErrorCode> {
     let may_read = |name: &str| authorize(broker, call, Operation::Read, Resource::Topic(name));
     let topic = match &key.topic {
-        TopicKey::Name(name) => {
-            may_read(name)?;
-            route::find_topic(image, name, Uuid::ZERO)?
+        TopicKey::Name(name) => may_read(name).and_then(|()| route::find_topic(image, name, Uuid::ZERO))?,
+        TopicKey::Id(id) => {
+            let topic = image.topics.get(id).ok_or(ErrorCode::UnknownTopicId)?;
+            may_read(&topic.name).map(|()| topic)?
         }
-        TopicKey::Id(id) => image.topics.get(id).ok_or(ErrorCode::UnknownTopicId)?,
     };
-    may_read(&topic.name)?;
     route::find_any_partition(topic, key.partition)
 }
 

@@ -3,6 +3,7 @@
 //! What names a topic or partition that is not there is answered here; the rest goes to the coordinator.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::rc::Rc;
 
 use engine::coordinator::Reply;
@@ -240,8 +241,9 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let image = broker.image();
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|asked| (&topic.name, asked)));
     // Once: what the client may read can change while the coordinator decides.
-    let found: Vec<_> =
-        partitions.map(|(name, asked)| find(broker, call, &image, name, asked.partition_index)).collect();
+    let found = Pace::new(broker.io())
+        .map(partitions, |(name, asked)| find(broker, call, &image, name, asked.partition_index))
+        .await;
     let mut is_known = found.iter().map(Result::is_ok);
     let known = |topic: &OffsetDeleteRequestTopic<'_>| OffsetDeleteRequestTopic {
         name: topic.name.to_string().into(),
@@ -254,12 +256,14 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         Reply::Group(GroupReply::DeleteOffsets(deleted)) => deleted,
         other => return call.answer(&OffsetDeleteResponse { error_code: refused(&other), ..Default::default() }),
     };
+    let id = &request.group_id;
     let of_group = deleted.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     changes::note(
         broker,
         call,
-        of_group
-            .map(|(topic, it)| (format!("{}: {}-{}", request.group_id, topic.name, it.partition_index), it.error_code)),
+        of_group.map(|(topic, it)| {
+            (fmt::from_fn(move |f| write!(f, "{id}: {}-{}", topic.name, it.partition_index)), it.error_code)
+        }),
     );
     let mut results = deleted.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code);
     let mut found = found.iter();

@@ -193,7 +193,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     )
     .await?;
     results.extend(kept.iter().map(|(id, error)| unknown(id, error.code())));
-    changes::note(broker, call, results.iter().map(|result| (result.group_id.to_string(), result.error_code)));
+    changes::note(broker, call, results.iter().map(|result| (&result.group_id, result.error_code)));
     call.answer(&DeleteGroupsResponse { results, ..Default::default() })
 }
 

@@ -3,6 +3,7 @@
 //! The log directories are the data directories, by their absolute paths.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -63,7 +64,9 @@ pub async fn delete_records(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     let delete = |parts| Request::DeleteRecords(DeleteRecords { deadline, parts });
     fan.ask(delete, results!(DeleteRecords)).await?.for_each(|(place, deleted)| results[place] = deleted);
     let asked = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-    let asked = asked.map(|(topic, it)| format!("{}-{} before {}", topic.name, it.partition_index, it.offset));
+    let asked = asked.map(|(topic, it)| {
+        fmt::from_fn(move |f| write!(f, "{}-{} before {}", topic.name, it.partition_index, it.offset))
+    });
     changes::note(broker, call, asked.zip(results.iter().map(|deleted| deleted.error.code())));
     let mut results = results.into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -188,7 +191,10 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
     changes::note(
         broker,
         call,
-        asked.iter().zip(&results).map(|((topic, index), error)| (format!("{topic}-{index}"), error.code())),
+        asked
+            .iter()
+            .zip(&results)
+            .map(|((topic, index), error)| (fmt::from_fn(move |f| write!(f, "{topic}-{index}")), error.code())),
     );
     let mut topics: BTreeMap<&str, Vec<AlterReplicaLogDirPartitionResult>> = BTreeMap::new();
     for ((topic, partition_index), error) in asked.into_iter().zip(results) {

@@ -12,7 +12,6 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::Bytes;
 use engine::io::local::Receiver;
@@ -82,7 +81,7 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         Ok(session) => session,
         Err(error) => return refuse(error),
     };
-    let deadline = broker.io().now() + Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
+    let deadline = call.client.waits_until(broker.io().now(), request.max_wait_ms);
     let begun = broker.share_sessions.borrow_mut().begin(opening(&request, &session, call.client.number));
     let wanted = match begun {
         Ok(Begun::Fetch(wanted)) => wanted,

@@ -5,6 +5,7 @@
 //! done again by whoever asks next.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -230,12 +231,13 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
             Err(error) => return refuse(error, why(error)),
         }
     }
+    let id = &request.group_id;
     let altered = responses.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
     changes::note(
         broker,
         call,
         altered.map(|(topic, it)| {
-            (format!("{}: {}-{}", request.group_id, topic.topic_name, it.partition_index), it.error_code)
+            (fmt::from_fn(move |f| write!(f, "{id}: {}-{}", topic.topic_name, it.partition_index)), it.error_code)
         }),
     );
     call.answer(&AlterShareGroupOffsetsResponse { responses, ..Default::default() })
@@ -251,9 +253,10 @@ fn not_altered(
         error_code: error.code(),
         error_message: Some(why(error).into()),
     };
+    let known = image.topic(&topic.topic_name).filter(|_| error != ErrorCode::TopicAuthorizationFailed);
     AlterShareGroupOffsetsResponseTopic {
         topic_name: topic.topic_name.clone(),
-        topic_id: image.topic(&topic.topic_name).map_or(Uuid::ZERO, |known| known.id),
+        topic_id: known.map_or(Uuid::ZERO, |known| known.id),
         partitions: topic.partitions.iter().map(|asked| partition(asked.partition_index)).collect(),
     }
 }
@@ -336,10 +339,13 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
         }
     }));
     responses.extend(without);
+    let id = &request.group_id;
     changes::note(
         broker,
         call,
-        responses.iter().map(|topic| (format!("{}: {}", request.group_id, topic.topic_name), topic.error_code)),
+        responses
+            .iter()
+            .map(|topic| (fmt::from_fn(move |f| write!(f, "{id}: {}", topic.topic_name)), topic.error_code)),
     );
     call.answer(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() })
 }

@@ -25,12 +25,11 @@ use crate::access::{allows, authorize};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::client::ANONYMOUS;
+use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
 
 /// The one type of principals that there is.
-const USER: &str = "User";
 /// The most renewers of a token.
 const MOST_RENEWERS: usize = 100;
 /// The most that their names and the owner's have together, in bytes: each renewal writes them again.
@@ -101,7 +100,7 @@ pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let token = DelegationToken {
         owner,
         requester: requester.to_owned(),
-        renewers: request.renewers.iter().map(|renewer| format!("{USER}:{}", renewer.principal_name)).collect(),
+        renewers: request.renewers.iter().map(|renewer| principal_of(&renewer.principal_name)).collect(),
         issue_ms,
         expiry_ms,
         max_ms,

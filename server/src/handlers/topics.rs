@@ -228,6 +228,11 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
         None => image.topics.get(&topic.id),
     };
     let name = topic.name.as_deref().or(found.map(|found| found.name.as_str()));
+    // The controller may know an id that this node has not heard of yet, and it asks no ACLs.
+    let is_held_by_acls = broker.authorizer.as_ref().is_some_and(|it| !it.is_super(call.client.subject()));
+    if name.is_none() && !topic.id.is_zero() && is_held_by_acls {
+        return Err(DeletedTopic { name: None, id: topic.id, result: Err(Refusal::plain(ErrorCode::UnknownTopicId)) });
+    }
     let allowed = |operation| name.map_or(Ok(()), |name| authorize(broker, call, operation, Resource::Topic(name)));
     let refused = |error, name: Option<&str>, id| {
         let result = Err(Refusal::new(error, sentence(error)));

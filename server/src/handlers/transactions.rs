@@ -4,6 +4,7 @@
 //! partitions'. What versions differ in is put right here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -425,7 +426,10 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     let topics =
         request.markers.iter().flat_map(|marker| marker.topics.iter().map(move |topic| (marker.producer_id, topic)));
     let asked = topics.flat_map(|(id, topic)| {
-        topic.partition_indexes.iter().map(move |index| format!("producer {id} in {}-{index}", topic.name))
+        topic
+            .partition_indexes
+            .iter()
+            .map(move |index| fmt::from_fn(move |f| write!(f, "producer {id} in {}-{index}", topic.name)))
     });
     changes::note(broker, call, asked.zip(results.iter().map(|error| error.code())));
     let mut results = results.into_iter();

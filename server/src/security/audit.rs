@@ -3,11 +3,11 @@
 //! The invariant: a core never waits for it, a line is bounded, and a flood of one kind of event takes no lines from another. What is
 //! left out is counted in a line of its own. Those who call it give it no secrets.
 
-use std::cell::Cell;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::mpsc::SyncSender;
 
-use engine::io::Io;
 use serde_json::{Value, json};
 
 use crate::limits;
@@ -53,19 +53,24 @@ pub struct Who<'a> {
     pub listener: &'a str,
 }
 
-/// The audit on one core.
+/// The audit of one core, or of the ports that no core's connections come by. Times are milliseconds since 1970.
+#[derive(Default)]
 pub struct Audit {
-    io: Io,
     /// `None` if there is no audit.
     lines: Option<SyncSender<String>>,
     /// By kind of event: lines written in this second, and those left out.
-    counts: [(Cell<u32>, Cell<u64>); Event::ALL.len()],
+    counts: [(AtomicU32, AtomicU64); Event::ALL.len()],
 }
 
 impl Audit {
     /// One that sends its lines there.
-    pub fn new(io: &Io, lines: Option<SyncSender<String>>) -> Audit {
-        Audit { io: io.clone(), lines, counts: Default::default() }
+    pub fn new(lines: Option<SyncSender<String>>) -> Audit {
+        Audit { lines, counts: Default::default() }
+    }
+
+    /// One that writes to the same place, and has bounds of its own.
+    pub fn another(&self) -> Audit {
+        Audit::new(self.lines.clone())
     }
 
     /// Whether anybody reads it.
@@ -74,7 +79,7 @@ impl Audit {
     }
 
     /// Writes a line with the fields of the object that `what` gives.
-    pub fn note(&self, event: Event, who: &Who<'_>, what: impl FnOnce() -> Value) {
+    pub fn note(&self, now_ms: i64, event: Event, who: &Who<'_>, what: impl FnOnce() -> Value) {
         let (written, missing) = &self.counts[event as usize];
         let line = || {
             let mut line = what();
@@ -82,25 +87,36 @@ impl Audit {
             (line["peer"], line["listener"]) = (who.peer.to_string().into(), who.listener.into());
             line
         };
-        match written.get() < event.lines_a_second() {
+        match written.load(Relaxed) < event.lines_a_second() {
             _ if !self.is_on() => {}
-            true if self.send(event.name(), line()) => written.set(written.get() + 1),
-            _ => missing.set(missing.get() + 1),
+            true if self.send(now_ms, event.name(), line()) => _ = written.fetch_add(1, Relaxed),
+            _ => _ = missing.fetch_add(1, Relaxed),
         }
     }
 
+    /// Writes that of a failed authentication.
+    pub fn note_failure(&self, now_ms: i64, who: &Who<'_>, mechanism: &str, reason: &str) {
+        self.note(
+            now_ms,
+            Event::AuthenticationFailed,
+            who,
+            || json!({ "mechanism": mechanism, "reason": short(reason) }),
+        );
+    }
+
     /// To be called each second.
-    pub fn tick(&self) {
+    pub fn tick(&self, now_ms: i64) {
         for (event, (written, missing)) in Event::ALL.iter().zip(&self.counts) {
-            written.set(0);
-            if missing.get() > 0 && self.send("missing", json!({ "of": event.name(), "lines": missing.get() })) {
-                missing.set(0);
+            written.store(0, Relaxed);
+            let lines = missing.swap(0, Relaxed);
+            if lines > 0 && !self.send(now_ms, "missing", json!({ "of": event.name(), "lines": lines })) {
+                missing.fetch_add(lines, Relaxed);
             }
         }
     }
 
-    fn send(&self, event: &str, mut line: Value) -> bool {
-        (line["time_ms"], line["event"]) = (self.io.wall_clock_ms().into(), event.into());
+    fn send(&self, now_ms: i64, event: &str, mut line: Value) -> bool {
+        (line["time_ms"], line["event"]) = (now_ms.into(), event.into());
         self.lines.as_ref().is_some_and(|lines| lines.try_send(format!("{line}\n")).is_ok())
     }
 }
@@ -111,7 +127,7 @@ pub fn short(text: &str) -> &str {
 }
 
 /// These in lists of which each fits a line. Beyond so many lists the last says how many more there are.
-pub fn listed(items: impl IntoIterator<Item = String>, most: usize) -> Vec<Vec<String>> {
+pub fn listed(items: impl IntoIterator<Item = impl ToString>, most: usize) -> Vec<Vec<String>> {
     let (mut items, mut lists, mut bytes) = (items.into_iter(), Vec::<Vec<String>>::new(), limits::AUDIT_LIST_BYTES);
     while let Some(item) = items.next() {
         if bytes >= limits::AUDIT_LIST_BYTES && lists.len() < most {
@@ -123,6 +139,7 @@ pub fn listed(items: impl IntoIterator<Item = String>, most: usize) -> Vec<Vec<S
             list.push(format!("and {} more", 1 + items.count()));
             break;
         }
+        let item = item.to_string();
         bytes += short(&item).len() + "\"\",".len();
         list.push(short(&item).to_owned());
     }

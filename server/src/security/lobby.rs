@@ -3,7 +3,8 @@
 //! A handshake of TLS or an exchange of SASL holds memory for as long as a stranger likes, and so needs a seat. The invariant: no more
 //! are under way than there are seats, none beyond its deadline, and strangers keep nobody out. An address with many seats gives them
 //! up to one with few at once; otherwise the oldest gives way after [`limits::SEAT_GRACE`]. Of those who wait the newest is first: in a
-//! flood the others have mostly given up. Together they have no more than half of the core's connections.
+//! flood the others have mostly given up. Together they have no more than half of the core's connections, and their hellos a third
+//! of its time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +12,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use engine::io::local::{self, Bell, Sender};
-use engine::io::{Instant, Io, Stream};
+use engine::io::{Instant, Io, Ration, Stream};
+use engine::link::crowd::network_of;
 use futures_lite::future;
 
 use crate::limits;
@@ -30,6 +32,8 @@ pub struct Lobby {
     waiting: RefCell<VecDeque<(Stranger, Sender<Seat>)>>,
     next: Cell<u64>,
     changed: Bell,
+    /// Of the core's time, for answering hellos of TLS.
+    pub ration: Ration,
 }
 
 struct Stranger {
@@ -66,6 +70,7 @@ impl Lobby {
             waiting,
             next,
             changed,
+            ration: Ration::new(io),
         })
     }
 
@@ -173,13 +178,5 @@ impl Lobby {
         }
         self.taken.set(self.taken.get() - 1);
         Some(stranger)
-    }
-}
-
-/// Whoever has one address of IPv6 has all of its /64.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => address,
-        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
     }
 }

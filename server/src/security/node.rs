@@ -6,19 +6,20 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use engine::link::trust::{self, NODE_NAME};
 use engine::metadata::brokers::CLUSTER_LISTENER;
-use engine::metadata::configs::broker_configs::{self, BrokerValues};
+use engine::metadata::configs::broker_configs::{self, BrokerValues, prefix_of};
 use engine::metadata::scram::ScramMechanism::Sha256;
 use engine::node::ClusterConfig;
 
+use super::audit::Audit;
 use super::certificates;
 use super::listener::{Listener, ListenerConfig};
+use super::principal::{ANONYMOUS, principal_of, super_users};
 use super::sasl::are_same;
-use super::scope::{Configs, Scope, prefix_of};
+use super::scope::{Configs, Scope};
 use super::stores::{self, Stores, read_file, read_text};
 use super::tls::{self, Peers, Tls};
 use super::tokens::TokenKey;
@@ -31,6 +32,13 @@ const METRICS_SECRET_BYTES: usize = 16;
 
 /// So begin the configs of security that a listener may have of its own.
 const OF_A_LISTENER: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
+
+/// Those of them that a mechanism of a listener cannot have of its own.
+const NOT_OF_A_MECHANISM: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
+
+/// The other configs that a listener may have of its own.
+const BOUNDS_OF_A_LISTENER: [&str; 3] =
+    ["max.connections", "max.connection.creation.rate", "socket.connection.setup.timeout.ms"];
 
 /// And those that hold for all.
 const OF_THE_NODE: [&str; 5] = ["authorizer.", "super.users", "allow.everyone.", "delegation.", "listener.security."];
@@ -61,8 +69,8 @@ pub struct Security {
     pub first_users: Vec<(String, String)>,
     /// What guards the metrics.
     pub metrics: Option<MetricsGuard>,
-    /// Where the lines of the audit go, if anywhere.
-    pub audit: Option<SyncSender<String>>,
+    /// That of the ports of nodes and metrics. Each core has another.
+    pub audit: Arc<Audit>,
     /// Towards other nodes, if that is by certificates of files.
     of_nodes: Option<Tls>,
     /// What the node was started with.
@@ -103,12 +111,15 @@ impl Security {
             configs: configs.clone(),
             ..Security::default()
         };
-        let has_scram = security.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram());
-        if flags.scram_users.is_some() && !has_scram && !security.listeners.is_empty() {
+        if flags.scram_users.is_some() && !security.has_scram() && !security.listeners.is_empty() {
             return Err(
                 "--scram-users keeps nobody out without a listener that asks for them; listen on SASL_SSL://HOST:PORT."
                     .to_owned(),
             );
+        }
+        let all = Scope::of_all(configs);
+        if all.text("super.users").is_some() && all.text("authorizer.class.name").is_none() {
+            tracing::warn!("super.users has no effect without authorizer.class.name: every user may do everything");
         }
         for listener in &security.listeners {
             match check_exposure(listener, configs) {
@@ -175,6 +186,11 @@ impl Security {
         self.listeners.iter().any(|listener| listener.tls.is_some() || listener.sasl.is_some())
     }
 
+    /// Whether any may show a password by SCRAM.
+    pub fn has_scram(&self) -> bool {
+        self.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram())
+    }
+
     /// All that has stores which may change.
     pub fn all_tls(&self) -> impl Iterator<Item = &Tls> {
         let of_metrics = self.metrics.iter().flat_map(|guard| &guard.tls);
@@ -217,10 +233,19 @@ fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(),
     let mapped = configs.get("listener.security.protocol.map").into_iter().flat_map(|map| map.split(','));
     let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim())).chain(["controller"]);
     let of_others: Vec<String> = mapped.map(prefix_of).collect();
-    for name in configs.keys().filter(|name| is_of_security(name)) {
+    for name in configs.keys() {
         let Some(meant) = broker_configs::of_listener(name) else { continue };
         let is_of = |prefixes: &[String]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let is_of_mechanism =
+            name[..name.len() - meant.len()].matches('.').count() > prefix_of("").matches('.').count();
         match () {
+            () if BOUNDS_OF_A_LISTENER.contains(&meant) && !is_of_mechanism => {}
+            () if !is_of_security(name) => tracing::warn!("{name} has no effect: {meant} holds for all listeners"),
+            () if is_of_mechanism && NOT_OF_A_MECHANISM.iter().any(|beginning| meant.starts_with(beginning)) => {
+                return Err(format!(
+                    "{name} has no effect: {meant} holds for all mechanisms of a listener; set it so."
+                ));
+            }
             () if OF_THE_NODE.iter().any(|beginning| meant.starts_with(beginning)) => {
                 return Err(format!("{name} has no effect: {meant} holds for all listeners; set it so."));
             }
@@ -269,8 +294,7 @@ fn is_local(address: SocketAddr) -> bool {
 fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> {
     let (config, all) = (&listener.config, Scope::of_all(configs));
     let is_held_by_acls = all.text("authorizer.class.name").is_some() && !all.is("allow.everyone.if.no.acl.found");
-    let is_nobody_super =
-        !all.text("super.users").unwrap_or_default().split(';').any(|user| user.trim() == "User:ANONYMOUS");
+    let is_nobody_super = !super_users(all.text("super.users")).any(|it| it == principal_of(ANONYMOUS));
     let knows_clients = listener.sasl.is_some() || matches!(config.peers(configs), Peers::Certified);
     let validator = listener.sasl.as_ref().and_then(|sasl| sasl.validator.as_ref());
     let (danger, remedy) = match (&listener.tls, &listener.sasl) {

@@ -1,10 +1,35 @@
-//! From the subject of a certificate to the name of a user (`ssl.principal.mapping.rules`, KIP-371).
+//! Principals, and the way from the subject of a certificate to the name of a user (`ssl.principal.mapping.rules`, KIP-371).
 
 use std::fmt::Write;
 
 use regex_automata::meta::Regex;
 use regex_automata::util::captures::Captures;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{AttributeTypeAndValue, X509Name};
+
+/// The one type of principal that authenticates.
+pub const USER: &str = "User";
+
+/// The name of a user who has not authenticated.
+pub const ANONYMOUS: &str = "ANONYMOUS";
+
+/// `User:name`.
+pub fn principal_of(user: &str) -> String {
+    format!("{USER}:{user}")
+}
+
+/// The name in that.
+///
+/// # Panics
+/// If the principal is no user.
+pub fn user_of(principal: &str) -> &str {
+    principal.strip_prefix(USER).and_then(|rest| rest.strip_prefix(':')).expect("only users authenticate")
+}
+
+/// The principals in the value of `super.users`.
+pub fn super_users(list: Option<&str>) -> impl Iterator<Item = &str> {
+    list.unwrap_or_default().split(';').map(str::trim).filter(|principal| !principal.is_empty())
+}
 
 /// The attributes that have a keyword in RFC 2253; Java writes all others by number, with their values in hex.
 const KEYWORDS: [(&str, &str); 9] = [
@@ -30,8 +55,8 @@ pub fn distinguished_name(name: &X509Name<'_>) -> String {
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let number = attribute.attr_type().to_id_string();
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == number).map(|(_, keyword)| *keyword);
-    if let (Some(keyword), Ok(text)) = (keyword, attribute.as_str()) {
-        return format!("{keyword}={}", escaped(text));
+    if let (Some(keyword), Some(text)) = (keyword, text_of(attribute)) {
+        return format!("{keyword}={}", escaped(&text));
     }
     let value = attribute.attr_value();
     let length = match value.data.len() {
@@ -44,6 +69,18 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         write!(text, "{byte:02x}").expect("a string takes all");
         text
     })
+}
+
+/// Older authorities write Latin-1 and UTF-16.
+fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let value = attribute.attr_value();
+    match (value.tag(), value.data.as_chunks()) {
+        (Tag::T61String, _) => Some(value.data.iter().copied().map(char::from).collect()),
+        (Tag::BmpString, (units, [])) => {
+            char::decode_utf16(units.iter().copied().map(u16::from_be_bytes)).map(Result::ok).collect()
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
+    }
 }
 
 fn escaped(text: &str) -> String {
@@ -172,6 +209,17 @@ mod tests {
         for wrong in ["RULE:a/b", "RULE:(/b/", "RULE:a/b/X", "default", "DEFAULT,,DEFAULT"] {
             assert!(Rules::parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn names_of_older_authorities_are_text() {
+        use x509_parser::prelude::FromDer;
+        let named = |tag: u8, value: [u8; 2]| {
+            let der = [&b"\x30\x0d\x31\x0b\x30\x09\x06\x03\x55\x04\x03"[..], &[tag, 2], &value].concat();
+            distinguished_name(&X509Name::from_der(&der).expect("a name").1)
+        };
+        assert_eq!([named(0x14, *b"\xe9_"), named(0x1e, *b"\x00\xe9")], ["CN=é_", "CN=é"]);
+        assert_eq!(named(0x1e, *b"\xd8\x00"), "CN=#1e02d800");
     }
 
     #[test]

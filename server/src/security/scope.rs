@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::metadata::configs::broker_configs::default_of;
+use engine::metadata::configs::broker_configs::{default_of, prefix_of};
 
 /// Configs under Kafka's names, which have been checked against their table.
 pub type Configs = BTreeMap<String, String>;
@@ -72,11 +72,6 @@ impl<'c> Scope<'c> {
     pub fn is(&self, name: &str) -> bool {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
     }
-}
-
-/// What stands before the configs of that listener alone.
-pub fn prefix_of(listener: &str) -> String {
-    format!("listener.name.{}.", listener.to_ascii_lowercase())
 }
 
 /// The longest time that is reckoned with.

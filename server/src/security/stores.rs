@@ -84,7 +84,16 @@ impl Stores {
         Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
     }
 
-    /// Who may sign for peers.
+    /// Who may sign for servers: the trust store, or without one the system's authorities.
+    ///
+    /// # Errors
+    /// If the trust store is damaged.
+    pub fn authorities_of_servers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let of_system = || Ok(rustls_native_certs::load_native_certs().certs);
+        self.trusted.as_deref().map_or_else(of_system, |trusted| certificates(trusted, "trust store"))
+    }
+
+    /// Who may sign for clients.
     ///
     /// # Errors
     /// If nobody is named: the system's authorities sign for anybody.

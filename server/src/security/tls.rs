@@ -133,6 +133,7 @@ pub struct Names {
     alternatives: BTreeSet<String>,
     /// When it ends, in seconds since 1970.
     pub expiry_s: i64,
+    may_serve: bool,
 }
 
 impl Names {
@@ -147,6 +148,7 @@ impl Names {
             subject: principal::distinguished_name(parsed.subject()),
             alternatives: alternatives.iter().flat_map(|it| &it.value.general_names).map(ToString::to_string).collect(),
             expiry_s: parsed.validity().not_after.timestamp(),
+            may_serve: parsed.extended_key_usage().ok().flatten().is_none_or(|it| it.value.server_auth || it.value.any),
         })
     }
 }
@@ -165,7 +167,8 @@ pub fn trust_in(stores: Stores, trust: &Trust) -> Result<(), String> {
 /// # Errors
 /// What is wrong with them.
 pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
-    let roots = if stores.trusted.is_some() { stores.roots()? } else { system_roots() };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(stores.authorities_of_servers()?);
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?.with_root_certificates(roots);
     match stores.keys {
@@ -174,17 +177,17 @@ pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
     }
 }
 
-fn system_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
-}
-
 fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, String> {
     let (provider, chain) = (Arc::new(provider(scope)), stores.chain()?);
     let is_of_nodes = matches!(peers, Peers::Nodes(_));
     if is_of_nodes && !trust::is_of_node(&chain[0]) {
         return Err(format!("its certificate lacks the DNS name {NODE_NAME}, by which nodes know each other"));
+    }
+    if !Names::of(&chain[0])?.may_serve {
+        return Err(
+            "its certificate is not one for a server, and no client would take it; `corelog cert --node` makes one"
+                .to_owned(),
+        );
     }
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions(scope));
     let builder = builder.map_err(|_| {

@@ -368,6 +368,16 @@ pub fn is_secret(name: &str) -> bool {
     find_meant(name).is_some_and(|def| def.config.kind == T::Password)
 }
 
+/// Whether people may be shown its value: one that is not known may be a secret too.
+pub fn may_be_shown(name: &str) -> bool {
+    is_known(name) && !is_secret(name)
+}
+
+/// What stands before the configs of that listener alone.
+pub fn prefix_of(listener: &str) -> String {
+    format!("listener.name.{}.", listener.to_ascii_lowercase())
+}
+
 /// Its value when nobody sets one.
 pub fn default_of(name: &str) -> Option<&'static str> {
     find(name)?.config.default
@@ -650,7 +660,7 @@ impl<'a> BrokerValues<'a> {
 
     /// A bound in force on the connections of a listener: its own or that of all listeners, whichever is less.
     pub fn listener_bound(&self, listener: &str, name: &str) -> i64 {
-        let own = format!("listener.name.{}.{name}", listener.to_ascii_lowercase());
+        let own = prefix_of(listener) + name;
         let own = self.levels().find_map(|level| level.values.get(&own));
         let own = own.map(|value| value.trim().parse().expect("values are checked before they are kept"));
         own.unwrap_or(i64::MAX).min(self.number(name))

@@ -81,7 +81,7 @@ impl Shard {
         log.borrow_mut().is_being_renewed = true;
         self.drained.until(|| (self.compacting.get() != Some(id)).then_some(())).await;
         self.watched.touch(log, &mut log.borrow_mut());
-        let emptied = truncation::empty(&self.means_of_cut(), log, start).await;
+        let emptied = truncation::empty(&self.means_of_cut(id), log, start).await;
         log.borrow_mut().is_being_renewed = false;
         if emptied.as_ref().is_err_and(|error| DiskFault::of(error) == DiskFault::Flush) {
             self.failure.set("a flush failed while a log was emptied".to_owned());

@@ -4,20 +4,19 @@
 //! as they were. Cores never wait for one: a token of a key that is not known is refused, and has the keys fetched soon.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::security::scope::{Scope, jaas_options};
-use crate::security::stores::{LARGEST_FILE, read_file};
+use crate::security::scope::{Configs, Scope, jaas_options};
+use crate::security::stores::{LARGEST_FILE, Stores, read_file};
 
 /// The most keys that are kept.
 const MOST_KEYS: usize = 256;
@@ -39,8 +38,8 @@ pub struct Jwks {
 
 enum Source {
     File(PathBuf),
-    /// With the file of those who may sign for it, if these are not the system's authorities.
-    Url(Uri, Option<PathBuf>),
+    /// With the configs of a trust store, if those who may sign for it are not the system's authorities.
+    Url(Uri, Configs),
 }
 
 struct Key {
@@ -63,14 +62,10 @@ impl Jwks {
                             .to_owned(),
                     );
                 }
-                // Kafka has it there too.
-                let trusted = scope
-                    .text("sasl.jaas.config")
-                    .and_then(|jaas| jaas_options(jaas)?.remove("ssl.truststore.location"));
-                Source::Url(
-                    url.ok_or("sasl.oauthbearer.jwks.endpoint.url is no URL of https, http or file")?,
-                    trusted.map(Into::into),
-                )
+                // Kafka has them there too.
+                let trusted = scope.text("sasl.jaas.config").and_then(jaas_options).unwrap_or_default();
+                authorities(&trusted)?;
+                Source::Url(url.ok_or("sasl.oauthbearer.jwks.endpoint.url is no URL of https, http or file")?, trusted)
             }
         };
         let time = |name| scope.duration(&format!("sasl.oauthbearer.jwks.endpoint.{name}.ms"));
@@ -109,7 +104,7 @@ impl Jwks {
     pub fn fetch(&self) -> Result<(), String> {
         match &self.source {
             Source::File(path) => self.take(&read_file(path)?),
-            Source::Url(url, trusted) => self.take(&get(url, trusted.as_deref())?),
+            Source::Url(url, trusted) => self.take(&get(url, trusted)?),
         }
     }
 
@@ -177,13 +172,14 @@ fn is_local(url: &Uri) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
+fn authorities(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {
+    let authorities = Stores::read(&Scope::of_all(trusted)).and_then(|stores| stores.authorities_of_servers());
+    authorities.map_err(|why| format!("the trust store in its sasl.jaas.config: {why}"))
+}
+
 /// No redirect is followed: it could lead away from TLS.
-fn get(url: &Uri, trusted: Option<&Path>) -> Result<Vec<u8>, String> {
-    let roots = match trusted {
-        Some(path) => CertificateDer::pem_slice_iter(&read_file(path)?).flatten().collect(),
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
+fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
+    let roots: Vec<_> = authorities(trusted)?.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(&roots))
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));

@@ -11,6 +11,7 @@ use engine::controller::scram::{MIN_ITERATIONS, SaltedPassword};
 use engine::metadata::scram::{ScramCredential, ScramMechanism};
 
 use super::{Failure, Identity, Mechanism, World, are_same, gs2, unescaped};
+use crate::security::principal::user_of;
 
 /// The longest message, in bytes: the first one is kept until the second comes.
 const MESSAGE_BYTES: usize = 4 << 10;
@@ -104,7 +105,7 @@ impl Challenge {
         if expiry_ms.is_some_and(|ms| ms <= world.now_ms) {
             return Err("the delegation token has expired");
         }
-        let user = token.owner.strip_prefix("User:").expect("only users own tokens").to_owned();
+        let user = user_of(&token.owner).to_owned();
         Ok((token.credential(self.mechanism), Identity { user, is_by_token: true, expiry_ms }))
     }
 }

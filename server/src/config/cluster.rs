@@ -1,0 +1,101 @@
+//! A node's place in its cluster, by `--controllers`, `--roles` and the flags for its ports.
+
+use std::collections::BTreeMap;
+
+use engine::metadata::brokers::{CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
+use engine::node::ClusterConfig;
+
+use super::{Serve, host_and_port, listeners};
+use crate::security::listener::{ListenerConfig, Protocol};
+
+impl Serve {
+    /// How the node is part of a cluster, if it is; and whether it is a broker. The listeners become those that it has as such.
+    pub(super) fn cluster(
+        &self,
+        listeners: &mut Vec<ListenerConfig>,
+        configs: &BTreeMap<String, String>,
+    ) -> Result<(Option<ClusterConfig>, bool), String> {
+        let (node_id, roles) = (self.node_id.unwrap_or(1), self.roles.as_deref().map(parse_roles).transpose()?);
+        let is_broker = roles.is_none_or(|(is_broker, _)| is_broker);
+        let Some(list) = &self.controllers else {
+            if self.cluster_listen.is_some()
+                || self.cluster_advertise.is_some()
+                || self.controller_listen.is_some()
+                || self.cluster_secret.is_some()
+                || !is_broker
+            {
+                return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
+            }
+            return Ok((None, true));
+        };
+        let controllers = parse_controllers(list)?;
+        let listed = controllers.get(&node_id).map(String::as_str);
+        if listed.is_some() && roles.is_some_and(|(_, is_controller)| !is_controller) {
+            return Err(format!(
+                "Node {node_id} is in --controllers; add controller to --roles, or give it another --node-id."
+            ));
+        }
+        let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
+            format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
+        })?)?;
+        let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
+        let for_nodes = endpoint(
+            CLUSTER_LISTENER,
+            listeners::advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?,
+        );
+        let endpoints: Vec<Endpoint> =
+            listeners.iter().map(|it| it.advertised.clone()).chain([for_nodes.clone()]).collect();
+        listeners.retain(|_| is_broker);
+        let mut controller_endpoint = None;
+        if let Some((name, given)) = self.controller_listen.as_deref().map(listeners::split) {
+            let (address, name) = (self.resolve(&given)?, name.unwrap_or(CONTROLLER_LISTENER.to_owned()));
+            let protocol =
+                listeners::protocol_of(&name, configs).or((name == CONTROLLER_LISTENER).then_some(Protocol::Plaintext));
+            let protocol = protocol.ok_or(format!(
+                "{name} in --controller-listen is none of PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL."
+            ))?;
+            let named = host_and_port(&given).filter(|_| !address.ip().is_unspecified());
+            let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((for_nodes.host, address.port())));
+            controller_endpoint = Some(advertised.clone());
+            listeners.push(ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Controller });
+        }
+        if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
+            return Err(
+                "A node of a cluster tells its ports before it listens on them; name them, and not 0.".to_owned()
+            );
+        }
+        if listeners.iter().any(|it| it.address == listen) {
+            return Err(format!("Clients and other nodes both are to come to {listen}; give --listen another port."));
+        }
+        Ok((
+            Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
+            is_broker,
+        ))
+    }
+}
+
+/// Reads `--roles`: whether it is a broker, and whether a controller.
+fn parse_roles(text: &str) -> Result<(bool, bool), String> {
+    let roles: Vec<&str> = text.split(',').map(str::trim).collect();
+    match roles.iter().all(|role| ["broker", "controller"].contains(role)) {
+        true => Ok((roles.contains(&"broker"), roles.contains(&"controller"))),
+        false => Err(format!("--roles {text} is none of broker, controller and broker,controller.")),
+    }
+}
+
+/// Reads `--controllers`. Names are looked up when they are needed: the other nodes may not have theirs yet.
+fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
+    let mut controllers = BTreeMap::new();
+    for item in text.split(',').map(str::trim) {
+        let parts = item
+            .split_once('@')
+            .and_then(|(id, address)| Some((id.parse().ok()?, host_and_port(address).map(|_| address)?)));
+        let (id, address): (i32, _) = parts.filter(|(id, _)| *id >= 0).ok_or_else(|| {
+            format!("\"{item}\" in --controllers is not ID@HOST:PORT, for example 1@node1.example.org:9093.")
+        })?;
+        if controllers.values().any(|other| other == address) || controllers.insert(id, address.to_owned()).is_some() {
+            return Err(format!("The id or the address of {item} is twice in --controllers; give each node its own."));
+        }
+    }
+    Ok(controllers)
+}

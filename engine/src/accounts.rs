@@ -251,7 +251,7 @@ impl Accounts {
     }
 
     /// Whether somebody waits for room.
-    pub(crate) fn is_short(&self, class: Class) -> bool {
+    pub fn is_short(&self, class: Class) -> bool {
         !self.of(class).queue.is_empty()
     }
 

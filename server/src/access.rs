@@ -26,6 +26,11 @@ pub fn authorize(broker: &Broker, call: &Call, operation: Operation, resource: R
     Err(deny(broker, call, operation, resource))
 }
 
+/// Whether ACLs have a say in what the client of a call may do.
+pub fn is_held_by_acls(broker: &Broker, call: &Call) -> bool {
+    broker.authorizer.as_ref().is_some_and(|it| !it.is_super(call.client.subject()))
+}
+
 /// Whether anything may be forbidden now that the image `before` has allowed.
 pub fn may_have_changed(broker: &Broker, before: &MetadataImage) -> bool {
     broker.authorizer.is_some() && broker.image().offset != before.offset

@@ -105,6 +105,44 @@ served! {
 }
 
 impl Api {
+    /// Whether it asks the controller for a change that ACLs have to allow.
+    pub fn changes_the_cluster(self) -> bool {
+        matches!(
+            self,
+            Api::CreateTopics
+                | Api::DeleteTopics
+                | Api::CreatePartitions
+                | Api::AlterConfigs
+                | Api::IncrementalAlterConfigs
+                | Api::CreateAcls
+                | Api::DeleteAcls
+                | Api::AlterClientQuotas
+                | Api::AlterUserScramCredentials
+                | Api::CreateDelegationToken
+                | Api::ElectLeaders
+                | Api::AlterPartitionReassignments
+                | Api::UpdateFeatures
+                | Api::UnregisterBroker
+                | Api::AddRaftVoter
+                | Api::RemoveRaftVoter
+        )
+    }
+
+    /// Whether it waits for other cores or nodes with all that it names unpacked, and no producer or consumer needs it.
+    pub fn waits_unpacked(self) -> bool {
+        self.changes_the_cluster()
+            || matches!(
+                self,
+                Api::DescribeGroups
+                    | Api::ConsumerGroupDescribe
+                    | Api::ShareGroupDescribe
+                    | Api::DeleteGroups
+                    | Api::DescribeTransactions
+                    | Api::DescribeProducers
+                    | Api::DescribeShareGroupOffsets
+            )
+    }
+
     /// Whether it is served to who comes by such an endpoint. A controller's has what needs no shard, as Kafka's (KIP-919).
     pub fn is_served_at(self, endpoint_type: EndpointType) -> bool {
         endpoint_type == EndpointType::Broker

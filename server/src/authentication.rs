@@ -240,7 +240,11 @@ impl Authenticator {
         if planted!(IdentityOutlivesFailure) && self.session.is_some() {
             self.state = State::Known;
         }
-        io.sleep(sasl(client).failure_delay).await;
+        let end = io.now() + sasl(client).failure_delay;
+        // Who was turned out of the lobby still counts as a connection.
+        while io.now() < end && self.seat.as_ref().is_none_or(Seat::is_held) {
+            io.sleep_until(end.min(io.now() + limits::LOBBY_INTERVAL)).await;
+        }
         Err(failure.message)
     }
 

@@ -77,6 +77,8 @@ pub struct Call {
     pub client: Rc<Client>,
     /// What keeps account of its use.
     pub quotas: Rc<QuotaManager>,
+    /// See [`crate::changes::catch_up`].
+    pub has_stale_acls: Cell<bool>,
     /// How long the client shall be silent for what it used.
     throttle: Cell<Duration>,
     /// The time that this core has spent on the request.
@@ -128,6 +130,7 @@ impl Call {
             frame,
             held: RefCell::new(held),
             unpacked: RefCell::default(),
+            has_stale_acls: Cell::new(false),
         })
     }
 

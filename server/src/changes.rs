@@ -11,15 +11,34 @@ use engine::metadata::configs::broker_configs;
 use engine::protocol::{ErrorCode, Refusal};
 use serde_json::{Value, json};
 
+use crate::access::is_held_by_acls;
+use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::Call;
-use crate::limits::AUDIT_LINES_OF_REQUEST;
+use crate::limits::{AUDIT_LINES_OF_REQUEST, AUDIT_REFUSED_ITEMS};
 use crate::security::audit::{Event, listed};
+
+/// Has this core know all ACLs that were committed when the call came, or notes that it does not. The controller asks no ACLs: by those
+/// of a node that lags, a user whose rights were taken could give them back to herself.
+pub async fn catch_up(broker: &Broker, call: &Call) {
+    if broker.config.node.cluster.is_some() && is_held_by_acls(broker, call) {
+        let is_abreast = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
+            Some(ControllerReply::DescribeQuorum(Ok(Some(state)))) => broker.image().offset >= state.committed,
+            _ => false,
+        };
+        call.has_stale_acls.set(!is_abreast);
+    }
+}
 
 /// Asks the controller for the client of a call; `None` if the node stops.
 pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
     let what = broker.audit.is_on().then(|| listed(items(&request), AUDIT_LINES_OF_REQUEST));
-    let reply = broker.core.controller(request).await;
+    let reply = if call.has_stale_acls.get() {
+        let why = "This node does not know the newest ACLs: is a majority of the quorum up? Nothing was changed.";
+        Some(request.refused(&Refusal::new(ErrorCode::RequestTimedOut, why)))
+    } else {
+        broker.core.controller(request).await
+    };
     if let Some(what) = what {
         write(broker, call, what, reply.as_ref().map_or(vec![ErrorCode::RequestTimedOut], errors));
     }
@@ -45,10 +64,20 @@ pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl 
 }
 
 /// A line for each list, all with the request's results in the order of its answer.
-fn write(broker: &Broker, call: &Call, lists: Vec<Vec<String>>, errors: Vec<ErrorCode>) {
+fn write(broker: &Broker, call: &Call, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
     // What has timed out may still be done.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
-    let event = if may_be_done { Event::Change } else { Event::Refused };
+    let event = match call.api {
+        _ if !may_be_done || call.has_stale_acls.get() => Event::Refused,
+        Api::CreateDelegationToken | Api::RenewDelegationToken | Api::ExpireDelegationToken => Event::Token,
+        _ => Event::Change,
+    };
+    if event == Event::Refused {
+        // Anybody can have such lines written, and so they are short.
+        lists.truncate(1);
+        lists.iter_mut().for_each(|list| list.truncate(AUDIT_REFUSED_ITEMS));
+        errors.truncate(AUDIT_REFUSED_ITEMS);
+    }
     let result: Value = match errors.iter().all(|error| *error == ErrorCode::None) {
         true => "done".into(),
         false => listed(errors.iter().map(|error| error.name()), 1).concat().into(),

@@ -46,6 +46,8 @@ pub struct Client {
     pub number: u64,
     /// A checksum of the partitions and offsets with which it was last sent to followers.
     pub sent_away: Cell<u32>,
+    /// Since when a request of it waits for the memory of large answers, if one does.
+    pub starves_since: Cell<Option<Instant>>,
     presence: Cell<Presence>,
     changed: Bell,
 }
@@ -64,6 +66,7 @@ impl Client {
             listener,
             number,
             sent_away: Cell::new(0),
+            starves_since: Cell::new(None),
             presence: Cell::new(Presence::Here),
             changed: Bell::default(),
         }

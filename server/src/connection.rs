@@ -21,6 +21,7 @@ use engine::node::Accepted;
 use engine::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
 use futures_lite::future;
 
+use crate::apis::Api;
 use crate::authentication::{self, Authenticator};
 use crate::broker::{Broker, connection_bytes};
 use crate::call::{Answer, Call, HangUp, Overlap, copy_out, reserve_now};
@@ -51,6 +52,10 @@ pub struct Connection {
     body: Cell<Option<Body>>,
     /// The bytes of a request that has arrived and may not start yet, and since when it waits.
     parked: Cell<Option<(usize, Instant)>>,
+    /// The bytes of the request that has started last.
+    last_started: Cell<usize>,
+    /// Whether it has ever asked for records.
+    has_fetched: Cell<bool>,
     /// Whether it must make room for others.
     is_cut: Cell<bool>,
     /// Until when no request is taken from the client, for it has used too much.
@@ -183,6 +188,8 @@ impl Connection {
             has_own_memory: Cell::default(),
             body: Cell::new(None),
             parked: Cell::new(None),
+            has_fetched: Cell::new(false),
+            last_started: Cell::new(0),
             is_cut: Cell::new(false),
             muted_until: Cell::default(),
         }
@@ -256,6 +263,7 @@ impl Connection {
             authenticator => {
                 let call = Call::open(frame, held, self.client.clone(), broker.quotas.clone()).map_err(End::Refused)?;
                 self.admit(call.overlap(), bytes).await?;
+                self.has_fetched.update(|has| has || matches!(call.api, Api::Fetch | Api::ShareFetch));
                 self.unmuted().await;
                 match authenticator.filter(|authenticator| !authenticator.lets_pass(&call, broker.io().now())) {
                     Some(authenticator) => Box::pin(authenticator.answer(broker, &call))
@@ -310,13 +318,16 @@ impl Connection {
         self.parked.set(Some((bytes, self.broker.io().now())));
         let admitted = self.changed.until(admitted).await;
         self.parked.set(None);
+        self.last_started.set(bytes);
         admitted
     }
 
-    /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news.
+    /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news; or for the memory
+    /// of answers, which others may leave unread.
     fn parked_bytes(&self, class: accounts::Class, now: Instant) -> Option<usize> {
-        let (bytes, since) = self.parked.get().filter(|(bytes, _)| class_of(*bytes) == class)?;
         let waits_for_disk = self.window.borrow().overlap == Overlap::Produce;
+        let starving = self.client.starves_since.get().map(|since| (self.last_started.get(), since));
+        let (bytes, since) = self.parked.get().or(starving).filter(|(bytes, _)| class_of(*bytes) == class)?;
         (!waits_for_disk && now.since(since) >= limits::MEMORY_PATIENCE).then_some(bytes)
     }
 
@@ -402,6 +413,12 @@ impl Connection {
     fn keeps_shared_memory(&self, now: Instant) -> bool {
         let since = self.writing_since.get();
         since.is_some_and(|since| now.since(since) >= limits::SHARED_ANSWER_STALL)
+    }
+
+    /// Whether it has left an answer unread for a while, and is no consumer, which may do that between two polls.
+    fn leaves_description_unread(&self, now: Instant) -> bool {
+        let since = self.writing_since.get().filter(|_| !self.is_cut.get() && !self.has_fetched.get());
+        since.is_some_and(|since| now.since(since) >= limits::DESCRIPTION_STALL)
     }
 
     /// Gives answers that wait after the piece being written memory of their own; gives the bytes copied.
@@ -823,6 +840,11 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
             if connection.is_overdue(now) {
                 tracing::debug!(peer = %connection.client.peer, "connection idle or stalled, closed");
                 connection.stream.shutdown();
+            } else if broker.core.accounts().is_short(accounts::Class::Answers)
+                && connection.leaves_description_unread(now)
+            {
+                connection.complain("its answers are not read, and others wait for the memory");
+                connection.cut();
             } else if connection.keeps_shared_memory(now) {
                 pace.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
             }

@@ -19,8 +19,8 @@ use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp, memory_of, reserve_now};
 use crate::handlers::{self, produce};
-use crate::limits;
 use crate::memory::{wait_for_memory, with_memory};
+use crate::{changes, limits};
 
 /// A request that has started.
 pub enum Pending {
@@ -80,7 +80,14 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
         }
         _ => {}
     }
+    if call.api.changes_the_cluster() {
+        changes::catch_up(broker, &call).await;
+    }
     let held = room_to_unpack(broker, &call).await;
+    if held.as_ref().is_some_and(|held| held.bytes() == 0) {
+        // Its client has gone while it waited.
+        return Ok(Pending::Answered(Some(Answer::hang_up())));
+    }
     let mut answer = serve_timed(broker, &call).await?;
     if let Some(mut held) = held {
         held.shrink_to(held.bytes().min(answer.memory));
@@ -113,7 +120,7 @@ async fn serve_timed(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp>
 /// Memory for what a request that is not small is unpacked into, and for its answer: of those that take the most there
 /// is one at a time.
 async fn room_to_unpack(broker: &Broker, call: &Call) -> Option<Reservation> {
-    if call.size() <= limits::SMALL_REQUEST {
+    if call.size() <= if call.api.waits_unpacked() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST } {
         return None;
     }
     let accounts = broker.core.accounts();
@@ -142,7 +149,7 @@ async fn room_for_frame(broker: &Broker, call: &Call) -> bool {
     let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
     let bytes = match call.api_key {
         ApiKey::Fetch => of_request + handlers::fetch::session_bytes(broker, call),
-        ApiKey::ShareFetch => of_request,
+        ApiKey::ShareFetch => of_request + handlers::share_fetch::session_bytes(broker, call),
         _ => 0,
     };
     let is_much = memory_of(bytes) == Memory::Answers;

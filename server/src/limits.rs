@@ -36,6 +36,9 @@ pub const SMALL_ANSWER: usize = 64 << 10;
 /// memory of small answers.
 pub const SMALL_ANSWER_STALL: Duration = Duration::from_millis(500);
 
+/// The same for who is no consumer, while others wait for the memory of large answers.
+pub const DESCRIPTION_STALL: Duration = Duration::from_secs(2);
+
 /// After so long a request that waits for news is answered when there is no memory to wait with.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);
 
@@ -75,6 +78,9 @@ pub const PIECE_WITH_ROOM: usize = 1 << 20;
 /// A request of at most this size waits for memory with its like only: heartbeats, commits and small batches do not
 /// wait for what others upload.
 pub const SMALL_REQUEST: usize = 64 << 10;
+
+/// A request of an admin is unpacked without asking for memory up to this size: all connections may have one at the same time.
+pub const SMALL_ADMIN_REQUEST: usize = 512;
 
 /// The answer to a fetch, without records, is no more than so many times its request.
 pub const ANSWERED_FACTOR: usize = 3;
@@ -231,6 +237,9 @@ pub const AUDIT_LIST_BYTES: usize = 8 << 10;
 
 /// Lines that tell of one request's changes.
 pub const AUDIT_LINES_OF_REQUEST: usize = 512;
+
+/// So many items of a change that was refused are named in the audit.
+pub const AUDIT_REFUSED_ITEMS: usize = 3;
 
 /// Decisions of the ACLs that a core remembers, each for one connection and one topic.
 pub const DECISIONS: usize = 4096;

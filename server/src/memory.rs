@@ -24,14 +24,14 @@ pub async fn wait_for_memory(broker: &Broker, client: &Client, held: &mut Reserv
         future::or(broker.io().sleep(limits::MEMORY_PATIENCE), client.gone()).await;
         false
     };
-    while !future::or(grown.as_mut(), patience()).await {
-        if client.presence() == Presence::Gone {
-            return;
-        }
-        if class == Class::AnswersSmall {
-            broker.wants_room.ring();
+    while !future::or(grown.as_mut(), patience()).await && client.presence() != Presence::Gone {
+        match class {
+            Class::AnswersSmall => broker.wants_room.ring(),
+            Class::Answers if client.starves_since.get().is_none() => client.starves_since.set(Some(broker.io().now())),
+            _ => {}
         }
     }
+    client.starves_since.set(None);
 }
 
 /// The answer with memory for all of it.

@@ -25,13 +25,18 @@ use crate::security::scope::Configs;
 /// Why a store cannot be read, or the first users are not taken.
 pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     let (io, security) = (broker.io(), &broker.config.security);
+    if broker.authorizer.is_none() && !broker.image().acls.is_empty() {
+        tracing::warn!(
+            "the cluster has ACLs, and this node obeys none of them; set authorizer.class.name on all nodes"
+        );
+    }
     if security.all_tls().next().is_some() {
         // Else it would believe again whom the stores of its start do, and those that were set since do not.
         let (config, configs) = (broker.config.clone(), configs_in_force(broker));
         let read = move || config.security.all_tls().try_for_each(|tls| tls.reload(&configs).map(drop));
         let read = io.beside(read).await.unwrap_or_else(|error| Err(error.to_string()));
         read.map_err(|why| {
-            format!("A store that was set while this broker ran is of no use: {why}. Put it right, and start again.")
+            format!("A store that was set while this broker ran is of no use: {why}. Put it right, or delete that config by asking another node, and start again.")
         })?;
         io.spawn(Class::Background, Stores::default().watch(broker.clone()));
     }

@@ -132,6 +132,11 @@ impl ShareSessions {
         ShareSessions { slots, accounts, sessions: BTreeMap::new() }
     }
 
+    /// What that session holds; 0 if there is none.
+    pub fn bytes_of(&self, key: &SessionKey) -> usize {
+        self.sessions.get(key).map_or(0, |session| session.held.bytes())
+    }
+
     /// Begins, goes on with or ends a session.
     ///
     /// # Errors

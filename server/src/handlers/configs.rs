@@ -230,18 +230,17 @@ async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> R
 /// that: the files are here.
 async fn check_security(broker: &Broker, asked: &mut ControllerRequest, refused: &mut Altered) -> bool {
     let security = &broker.config.security;
-    if !security.has_secured_listener() && security.all_tls().next().is_none() {
-        return false;
-    }
+    let is_open = !security.has_secured_listener() && security.all_tls().next().is_none();
     let own = ConfigResource::Broker(broker.node_id().to_string());
     let (mut of_stores, mut wrong) = (false, BTreeSet::new());
     for (resource, replaces, settings) in of_brokers(asked) {
-        let checked = if *resource == own {
-            check_own_security(broker, replaces, &settings).await
-        } else {
-            let named = settings.iter().find(|(name, _)| is_of_security(name));
-            named
-                .map_or(Ok(false), |(name, _)| Err(format!("{name} is changed by asking that very broker, by its id.")))
+        // Any node takes a store back: its broker may not start with it.
+        let set = settings.iter().find(|(name, value)| value.is_some() && is_of_security(name));
+        let checked = match set {
+            _ if *resource == own && is_open => Ok(false),
+            _ if *resource == own => check_own_security(broker, replaces, &settings).await,
+            Some((name, _)) => Err(format!("{name} is changed by asking that very broker, by its id.")),
+            None => Ok(false),
         };
         match checked {
             Ok(concerns) => of_stores |= concerns,

@@ -183,7 +183,8 @@ async fn fetch_group(
     let are_named = group.topics.is_some();
     let mut hidden = Vec::new();
     if let Some(topics) = &mut group.topics {
-        (*topics, hidden) = std::mem::take(topics).into_iter().partition(|topic| may_see(&topic.name));
+        let may_name = |name: &str| authorize(broker, call, Operation::Describe, Resource::Topic(name)).is_ok();
+        (*topics, hidden) = std::mem::take(topics).into_iter().partition(|topic| may_name(&topic.name));
         let refused: usize = hidden.iter().map(|topic| topic.partition_indexes.len()).sum();
         let Some(left) = room.checked_sub(refused * size_of::<OffsetFetchResponsePartitions<'_>>()) else {
             let error_code = ErrorCode::InvalidRequest.code();

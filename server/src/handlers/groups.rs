@@ -252,7 +252,8 @@ pub(super) async fn for_each_group<'k, T>(
     }
     found.retain(|_, parts| !parts.is_empty());
     for (place, error) in elsewhere {
-        all[place] = Some(failed(ids[place], error.code()));
+        let denied = authorize(broker, call, operation, Resource::Group(ids[place])).err();
+        all[place] = Some(failed(ids[place], denied.unwrap_or(error).code()));
     }
     let ask = |(id, parts): (_, Vec<(usize, String)>)| {
         let (places, names): (Vec<usize>, Vec<String>) = parts.into_iter().unzip();
@@ -281,6 +282,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let names = |filter: &[engine::protocol::Str<'_>]| {
         Arc::new(filter.iter().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<String>>())
     };
+    let _turn = turn_to_tell(broker).await;
     let (states, types) = (names(&request.states_filter), names(&request.types_filter));
     let partitions = node::coordinators::partitions(&broker.core, Kind::Group);
     let ask = |id| {

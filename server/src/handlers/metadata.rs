@@ -202,7 +202,7 @@ async fn make_missing(
     let shown = missing.filter(|name| allows(broker, call, Operation::Describe, Resource::Topic(name)));
     let may_create = |name: &&str| {
         allows(broker, call, Operation::Create, Resource::Cluster)
-            || allows(broker, call, Operation::Create, Resource::Topic(name))
+            || authorize(broker, call, Operation::Create, Resource::Topic(name)).is_ok()
     };
     let (mut names, denied): (BTreeSet<&str>, BTreeSet<&str>) = shown.partition(may_create);
     let denied = denied.into_iter().map(|name| (name.to_owned(), ErrorCode::TopicAuthorizationFailed));

@@ -25,7 +25,7 @@ use engine::protocol::messages::share_acknowledge::{
 use engine::protocol::messages::share_fetch::{
     self, AcquiredRecords, ShareFetchRequest, ShareFetchResponse, ShareFetchableTopicResponse,
 };
-use engine::protocol::{ErrorCode, Records, Str, Uuid};
+use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
     Acknowledgement, PartitionId, Reply, Request, ShareAcknowledge, ShareAcquire, ShareAcquired, ShareAwait,
     ShareRefused, SharesOf, Span, owner,
@@ -61,6 +61,13 @@ fn open_session(
     let is_id = |member: &&str| member.replace('+', "-").replace('/', "_").parse::<Uuid>().is_ok();
     let member = member.filter(is_id).ok_or(ErrorCode::UnknownServerError)?;
     Ok(SessionKey { group: group.to_owned(), member: member.to_owned() })
+}
+
+/// What the session holds that a ShareFetch names, before the request is unpacked: it begins with group and member.
+pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
+    let mut decoder = Decoder::new(call.body());
+    let (Ok(group), Ok(member)) = (decoder.string(true), decoder.string(true)) else { return 0 };
+    broker.share_sessions.borrow().bytes_of(&SessionKey { group: group.to_string(), member: member.to_string() })
 }
 
 /// The partition, if it is there and the client may read it.

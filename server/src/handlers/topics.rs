@@ -22,7 +22,7 @@ use engine::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopi
 use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 
 use super::{in_time, turn_to_tell};
-use crate::access::{allows, authorize};
+use crate::access::{allows, authorize, is_held_by_acls};
 use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
@@ -229,8 +229,7 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
     };
     let name = topic.name.as_deref().or(found.map(|found| found.name.as_str()));
     // The controller may know an id that this node has not heard of yet, and it asks no ACLs.
-    let is_held_by_acls = broker.authorizer.as_ref().is_some_and(|it| !it.is_super(call.client.subject()));
-    if name.is_none() && !topic.id.is_zero() && is_held_by_acls {
+    if name.is_none() && !topic.id.is_zero() && is_held_by_acls(broker, call) {
         return Err(DeletedTopic { name: None, id: topic.id, result: Err(Refusal::plain(ErrorCode::UnknownTopicId)) });
     }
     let allowed = |operation| name.map_or(Ok(()), |name| authorize(broker, call, operation, Resource::Topic(name)));

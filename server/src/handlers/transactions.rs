@@ -591,6 +591,8 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     }
     let refuse =
         |error: ErrorCode| call.answer(&ListTransactionsResponse { error_code: error.code(), ..Default::default() });
+    // Before the pattern, which may take megabytes.
+    let _turn = turn_to_tell(broker).await;
     let pattern = match pattern(request.transactional_id_pattern.as_deref()) {
         Ok(pattern) => pattern,
         Err(error) => return refuse(error),

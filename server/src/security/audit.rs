@@ -23,10 +23,12 @@ pub enum Event {
     Change,
     /// Nothing has come of that. Anybody can ask for what cannot be done, which must take no lines from changes.
     Refused,
+    /// It has made, renewed or ended a delegation token, which needs no right either.
+    Token,
 }
 
 impl Event {
-    const ALL: [Event; 4] = [Event::AuthenticationFailed, Event::Denied, Event::Change, Event::Refused];
+    const ALL: [Event; 5] = [Event::AuthenticationFailed, Event::Denied, Event::Change, Event::Refused, Event::Token];
 
     fn name(self) -> &'static str {
         match self {
@@ -34,6 +36,7 @@ impl Event {
             Event::Denied => "denied",
             Event::Change => "change",
             Event::Refused => "change_refused",
+            Event::Token => "token_change",
         }
     }
 

@@ -50,6 +50,13 @@ pub struct Seat {
     number: u64,
 }
 
+impl Seat {
+    /// Whether it was not taken away.
+    pub fn is_held(&self) -> bool {
+        self.lobby.seated.borrow().get(&self.address).is_some_and(|seats| seats.contains_key(&self.number))
+    }
+}
+
 impl Drop for Seat {
     fn drop(&mut self) {
         self.lobby.free(self.address, self.number);

@@ -121,6 +121,13 @@ impl Security {
         if all.text("super.users").is_some() && all.text("authorizer.class.name").is_none() {
             tracing::warn!("super.users has no effect without authorizer.class.name: every user may do everything");
         }
+        let asks_nobody = |it: &Arc<Listener>| matches!(it.config.peers(configs), Peers::Unknown);
+        let mut with_tls = security.listeners.iter().filter(|it| it.tls.is_some()).peekable();
+        if all.text("ssl.client.auth") == Some("required") && with_tls.peek().is_some() && with_tls.all(asks_nobody) {
+            tracing::warn!(
+                "no client is asked for a certificate; with SASL that needs listener.name.NAME.ssl.client.auth=required"
+            );
+        }
         for listener in &security.listeners {
             match check_exposure(listener, configs) {
                 Err(danger) if flags.is_insecure => tracing::warn!("--insecure: {danger}"),
@@ -217,6 +224,13 @@ impl Security {
 pub fn is_of_stores(name: &str) -> bool {
     broker_configs::of_listener(name).is_some_and(|name| stores::CONFIGS.contains(&name))
         && !name.starts_with(&prefix_of(CLUSTER_LISTENER))
+        && !is_of_mechanism(name)
+}
+
+/// Whether the config of that name is set for one mechanism of one listener.
+fn is_of_mechanism(name: &str) -> bool {
+    let prefix = broker_configs::of_listener(name).and_then(|meant| name.strip_suffix(meant)).unwrap_or_default();
+    prefix.matches('.').count() > prefix_of("").matches('.').count()
 }
 
 /// Whether the config of that name has a say in who is let in, or in what that one may do.
@@ -236,12 +250,10 @@ fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(),
     for name in configs.keys() {
         let Some(meant) = broker_configs::of_listener(name) else { continue };
         let is_of = |prefixes: &[String]| prefixes.iter().any(|prefix| name.starts_with(prefix));
-        let is_of_mechanism =
-            name[..name.len() - meant.len()].matches('.').count() > prefix_of("").matches('.').count();
         match () {
-            () if BOUNDS_OF_A_LISTENER.contains(&meant) && !is_of_mechanism => {}
+            () if BOUNDS_OF_A_LISTENER.contains(&meant) && !is_of_mechanism(name) => {}
             () if !is_of_security(name) => tracing::warn!("{name} has no effect: {meant} holds for all listeners"),
-            () if is_of_mechanism && NOT_OF_A_MECHANISM.iter().any(|beginning| meant.starts_with(beginning)) => {
+            () if is_of_mechanism(name) && NOT_OF_A_MECHANISM.iter().any(|beginning| meant.starts_with(beginning)) => {
                 return Err(format!(
                     "{name} has no effect: {meant} holds for all mechanisms of a listener; set it so."
                 ));

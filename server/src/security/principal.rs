@@ -143,7 +143,7 @@ impl Rule {
             "U" => str::to_uppercase,
             _ => return None,
         };
-        let pattern = Regex::new(&format!("^(?:{pattern})$")).ok()?;
+        let pattern = Regex::new(&format!("^(?:{})$", with_ascii_classes(pattern))).ok()?;
         Some((Rule::Replace { pattern, replacement: replacement.to_owned(), fold }, rest))
     }
 
@@ -191,6 +191,26 @@ fn expand(replacement: &str, subject: &str, groups: &Captures) -> String {
     text
 }
 
+/// Java's `\d`, `\s` and `\w` hold ASCII alone. With those of Unicode the Kelvin sign would pass for a K, and be made a small one.
+fn with_ascii_classes(pattern: &str) -> String {
+    let (mut written, mut rest) = (String::new(), pattern.chars());
+    while let Some(next) = rest.next() {
+        let escaped = if next == '\\' { rest.next() } else { None };
+        let class = match escaped.map(|letter| letter.to_ascii_lowercase()) {
+            Some('d') => "digit",
+            Some('s') => "space",
+            Some('w') => "word",
+            _ => {
+                written.extend([next].into_iter().chain(escaped));
+                continue;
+            }
+        };
+        let sign = if escaped.is_some_and(char::is_uppercase) { "^" } else { "" };
+        write!(written, "[[:{sign}{class}:]]").expect("a string takes all");
+    }
+    written
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -206,6 +226,9 @@ mod tests {
         assert_eq!(lax.user("CN=other").as_deref(), Some("CN=other"));
         let named = Rules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("a rule");
         assert_eq!(named.user("CN=a,O=x").as_deref(), Some("a-a"));
+        let word = Rules::parse(r"RULE:^CN=([\w.]+)\W\\w$/$1/L").expect("a rule");
+        assert_eq!(word.user(r"CN=Kafka.1 \w").as_deref(), Some("kafka.1"));
+        assert_eq!(word.user("CN=\u{212A}afka \\w"), None);
         for wrong in ["RULE:a/b", "RULE:(/b/", "RULE:a/b/X", "default", "DEFAULT,,DEFAULT"] {
             assert!(Rules::parse(wrong).is_err(), "{wrong}");
         }

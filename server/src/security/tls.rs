@@ -159,7 +159,9 @@ impl Names {
 /// What is wrong with them.
 pub fn trust_in(stores: Stores, trust: &Trust) -> Result<(), String> {
     let peers = Peers::Nodes(trust.clone());
-    build(stores, &peers, &Scope::of_all(&Configs::new())).map(|built| built.publish(&peers))
+    // All peers are of this kind, and need nothing older.
+    let configs = Configs::from([("ssl.enabled.protocols".to_owned(), "TLSv1.3".to_owned())]);
+    build(stores, &peers, &Scope::of_all(&configs)).map(|built| built.publish(&peers))
 }
 
 /// That of a client which believes the trust store, or without one the system's authorities, and shows its key store if it has one.

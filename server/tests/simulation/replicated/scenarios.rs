@@ -1,9 +1,14 @@
 //! What chance does not reach, or what no judge of a seed would see.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
+use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, World};
+use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine::protocol::ErrorCode;
+use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 
 use super::atomic::Writer;
@@ -14,6 +19,8 @@ use super::{Router, addresses, cluster_of, layout, ms, outcome, sweep};
 use crate::chance::Chance;
 use crate::clients::error;
 use crate::cluster::Cluster;
+use crate::connection::Connection;
+use crate::secured::change_acl;
 use crate::seed::Outcome;
 
 const KEPT: Place = (Topic::Kept, 0);
@@ -198,4 +205,45 @@ pub(crate) fn commit_nothing_at_a_coordinator_that_is_cut_off() {
 #[test]
 fn a_coordinator_that_is_cut_off_ends_no_producer() {
     commit_nothing_at_a_coordinator_that_is_cut_off();
+}
+
+#[test]
+fn a_node_that_lags_makes_no_change_by_old_acls() {
+    let guard = |cluster: &Cluster, clients: &Clients| {
+        let settings = [("authorizer.class.name", STANDARD_AUTHORIZER), ("allow.everyone.if.no.acl.found", "true")];
+        for broker in cluster.brokers() {
+            let mut layout = broker.layout();
+            layout.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            broker.redraw(layout);
+        }
+        clients.min_insync.set(1);
+        clients.stop();
+    };
+    live(1, 1, &[Topic::Kept], guard, |cluster, _, _| {
+        let [controller, _, lagging] = cluster.brokers() else { unreachable!("there are three") };
+        let (world, addresses) = (&cluster.world, [controller.address, lagging.address]);
+        world.cut(controller.broker, lagging.broker);
+        let code = Rc::new(Cell::new(None));
+        let told = code.clone();
+        world.block_on(cluster.clients, move |io| async move {
+            let mut admin = Connection::open(&io, addresses[0], 0).await.expect("it is up");
+            let (resource, rule) =
+                ((ResourceType::Topic, PatternType::Literal, "kept-from"), ("*", Operation::All, Permission::Deny));
+            change_acl(&mut admin, resource, rule, true).await.expect("the ACL is made");
+            let mut denied = Connection::open(&io, addresses[1], 0).await.expect("it is up");
+            io.spawn(Class::Foreground, async move {
+                let request = DeleteTopicsRequest {
+                    topic_names: vec!["kept-from".into()],
+                    timeout_ms: 5_000,
+                    ..Default::default()
+                };
+                let answer = denied.ask(&request, 5).await.expect("it is answered");
+                told.set(Some(error(answer.message::<DeleteTopicsResponse<'_>>().responses[0].error_code)));
+            });
+        });
+        world.run_for(ms(200));
+        world.heal();
+        assert!(world.run_until(ms(10_000), || code.get().is_some()));
+        assert_eq!(code.get(), Some(ErrorCode::TopicAuthorizationFailed), "the controller was asked");
+    });
 }

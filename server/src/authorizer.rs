@@ -142,9 +142,12 @@ impl Authorizer {
 
 /// What was allowed of late on one core: producers and consumers ask for the same again and again.
 ///
-/// Each decision has one place, where it takes that of another. It holds for the metadata that it was made by, and no other.
+/// Each decision has a set of [`WAYS`] places, where it takes that of the oldest. It holds for the metadata that it was made by, and no other.
 #[derive(Default)]
-pub struct Decisions(Vec<Allowed>);
+pub struct Decisions(Vec<[Allowed; WAYS]>);
+
+/// With one place for each, an eighth of 500 decisions would drive each other out at every request.
+const WAYS: usize = 4;
 
 #[derive(Default)]
 struct Allowed {
@@ -167,17 +170,18 @@ impl Decisions {
             return decide();
         }
         // A core without an authorizer never comes here.
-        self.0.resize_with(limits::DECISIONS, Allowed::default);
+        self.0.resize_with(limits::DECISIONS / WAYS, Default::default);
         let key = Some((if planted!(DecisionOutlivesChange) { 0 } else { offset }, client, operation));
         let seed = (client as u32) << 4 | operation.code() as u32;
-        let place = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % limits::DECISIONS];
-        if place.key == key && place.topic == topic {
+        let set = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % (limits::DECISIONS / WAYS)];
+        if set.iter().any(|place| place.key == key && place.topic == topic) {
             return true;
         }
         let is_allowed = decide();
         if is_allowed {
-            place.key = key;
-            topic.clone_into(&mut place.topic);
+            set.rotate_right(1);
+            set[0].key = key;
+            topic.clone_into(&mut set[0].topic);
         }
         is_allowed
     }
@@ -196,6 +200,21 @@ mod tests {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let settings = Settings::new(1, configs).expect("valid settings");
         Authorizer::new(&MetadataImage::default().broker_values(&settings))
+    }
+
+    #[test]
+    fn the_topics_of_a_producer_are_decided_once_for_each_image() {
+        let (mut decisions, decided) = (Decisions::default(), std::cell::Cell::new(0));
+        for (offset, expected) in [(1, 500), (1, 0), (2, 500), (2, 0)] {
+            for number in 0..500 {
+                let decide = || {
+                    decided.update(|count| count + 1);
+                    true
+                };
+                assert!(decisions.allows(offset, 7, Operation::Write, &format!("team-{number}.orders"), decide));
+            }
+            assert_eq!(decided.take(), expected);
+        }
     }
 
     #[test]

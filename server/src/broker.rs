@@ -49,6 +49,8 @@ pub struct BrokerConfig {
 pub struct Shared {
     /// Connections open on all cores.
     pub connections: AtomicUsize,
+    /// Those of them that have come too fast, and wait to be closed.
+    pub held_back: AtomicUsize,
     /// The same by the addresses that they are from.
     pub addresses: Mutex<BTreeMap<IpAddr, i64>>,
     /// Whether clients can connect.

@@ -25,6 +25,9 @@ pub const READ_BYTES_WHEN_QUIET: usize = 32 << 10;
 /// Bytes written at a time: the unit in which [`WRITE_STALL`] sees progress.
 pub const WRITE_BYTES: usize = 1 << 20;
 
+/// The longest id of a group that shares partitions: each of them keeps it.
+pub const SHARE_GROUP_ID_BYTES: usize = 512;
+
 /// A share consumer without a place for its session is held back for so long before it hears of that.
 pub const WAIT_FOR_SESSION: Duration = Duration::from_secs(1);
 
@@ -163,8 +166,8 @@ pub fn most_quota_accounts(memory_bytes: u64) -> usize {
 /// Addresses whose rate of new connections is known, at most: some 300 bytes each, by estimate.
 pub const CONNECTION_RATES: usize = 20_000;
 
-/// Connections above the rate of their address that are held until they are closed; further ones are closed
-/// at once.
+/// Connections above the rate of their address that are held until they are closed, or an eighth of all that there may
+/// be; further ones are closed at once.
 pub const HELD_CONNECTIONS: usize = 1_000;
 
 /// How long a client may make the broker wait for deleted records to be on stable storage.

@@ -3,7 +3,6 @@
 //! The invariant: a connection is counted from its acceptance until its end, and no more than
 //! `max.connections` are, but for one at each further listener; further ones wait in the kernel's queue. It reads nothing from them.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -88,15 +87,13 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
 struct Gate {
     rates: ConnectionRates,
     windows: Windows,
-    /// Connections that wait to be closed.
-    held: Rc<Cell<usize>>,
 }
 
 impl Gate {
     fn new(broker: &Broker) -> Gate {
         let image = broker.image();
         let windows = Windows::new(&image.broker_values(broker.settings()), "quota");
-        Gate { rates: ConnectionRates::default(), windows, held: Rc::default() }
+        Gate { rates: ConnectionRates::default(), windows }
     }
 
     /// The connection, unless its address has too many, or has had too many of late: then it is closed, the latter only after the time in
@@ -112,13 +109,19 @@ impl Gate {
         let bound = quotas::connection_rate(&broker.image().quotas, ip);
         let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, bound) else { return Some(stream) };
         broker.io().stats().connections.refused.rate.add(1);
-        if self.held.get() < limits::HELD_CONNECTIONS {
-            self.held.set(self.held.get() + 1);
-            let (broker_of_task, held, longest) = (broker.clone(), self.held.clone(), self.windows.length);
+        // They have descriptors, and so count as connections.
+        let shared = &broker.config.shared;
+        if shared.held_back.load(Ordering::Relaxed) < limits::HELD_CONNECTIONS.min(broker.max_connections() / 8) {
+            for count in [&shared.held_back, &shared.connections] {
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+            let (of_task, longest) = (broker.clone(), self.windows.length);
             broker.io().spawn(Class::Foreground, async move {
-                broker_of_task.io().sleep(longest.min(throttle)).await;
+                of_task.io().sleep(longest.min(throttle)).await;
                 drop(stream);
-                held.set(held.get() - 1);
+                for count in [&of_task.config.shared.held_back, &of_task.config.shared.connections] {
+                    count.fetch_sub(1, Ordering::Relaxed);
+                }
             });
         }
         None

@@ -85,7 +85,8 @@ impl Session {
             if self.arrived.borrow().is_empty() && self.receive(socket, 0).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let is_hello = self.tls.borrow().negotiated_cipher_suite().is_none();
+            // Also a second hello is one, and the key that TLS 1.2 sends after it.
+            let is_hello = self.tls.borrow().negotiated_key_exchange_group().is_none();
             // In a flood most have left, or were turned out, before their time has come.
             let feed_if_there =
                 || if socket.peer_has_ended() { Err(io::ErrorKind::UnexpectedEof.into()) } else { self.feed() };

@@ -56,6 +56,9 @@ fn open_session(
     }
     let group = group.unwrap_or_default();
     authorize(broker, call, Operation::Read, Resource::Group(group))?;
+    if group.len() > limits::SHARE_GROUP_ID_BYTES {
+        return Err(ErrorCode::InvalidGroupId);
+    }
     // Kafka stumbles over a member without an id, and over one whose 16 bytes are in the standard alphabet: the latter is
     // how some clients write them, who would ask again without end.
     let is_id = |member: &&str| member.replace('+', "-").replace('/', "_").parse::<Uuid>().is_ok();

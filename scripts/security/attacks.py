@@ -5,6 +5,7 @@ An attack holds if its answer is the wanted one, the broker still serves others,
 """
 
 import base64
+import contextlib
 import gc
 import hmac
 import json
@@ -16,6 +17,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -303,12 +305,33 @@ def _(it):
 @attack("rights: to learn the id of a hidden topic", "29, no id")
 def _(it):
     it.operator.create("unseen", 1)
+    it.operator.ask("UpdateFeatures", 1, {"timeoutMs": 5000, "FeatureUpdates": [{"Feature": "share.version", "MaxVersionLevel": 1, "UpgradeType": 1}]})
     it.operator.ask("CreateAcls", 3, {"Creations": [{**acl("own", 3), "ResourceType": 3}]})
     asked = {"GroupId": "own", "Topics": [{"TopicName": "unseen", "Partitions": [{}]}]}
     topic = it.user("alice").ask("AlterShareGroupOffsets", 0, asked)["Responses"][0]
     return f"{topic['Partitions'][0]['ErrorCode']}, {'an' if any(topic['TopicId']) else 'no'} id"
 
 
+def unread(it, connections, times, name, version, body):
+    """Whether another is answered long before the 30 s after which these are cut in any case."""
+    def send(client, frames):
+        answer(lambda _: [client.raw(frames) for _ in range(times)], it)
+    hogs = [it.connect("SASL_PLAINTEXT") for _ in range(connections)]
+    for hog in hogs:
+        assert hog.plain("alice", PASSWORDS["alice"]) == 0
+    senders = [threading.Thread(target=send, args=(hog, hog.frame(name, version, body))) for hog in hogs]
+    [sender.start() for sender in senders]
+    time.sleep(4)
+    served = answer(lambda _: all(it.user("admin").is_served() for _ in range(4)), it)
+    for hog, sender in zip(hogs, senders):
+        with contextlib.suppress(OSError):
+            hog.socket.shutdown(socket.SHUT_RDWR)
+        sender.join()
+    return served
+
+
+attack("rights: none, and denials of Produce that are not read", "True",
+       lambda it: unread(it, 10, 200, "Produce", 9, {"Acks": 1, "TopicData": [{"Name": "t", "PartitionData": [{"Index": n} for n in range(10_000)]}]}))
 attack("rights: none, and a pattern that takes 16 s", "128",
        lambda it: it.user("alice").ask("ListTransactions", 2, {"TransactionalIdPattern": "(?i)" + "[ -\U0010ffff]" * 3000})["ErrorCode"])
 attack("rights: none, and a session of names of 32 kB", "0",

@@ -323,12 +323,25 @@ impl Connection {
     }
 
     /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news; or for the memory
-    /// of answers, which others may leave unread.
-    fn parked_bytes(&self, class: accounts::Class, now: Instant) -> Option<usize> {
+    /// of answers, if any of these `is_unread`.
+    fn parked_bytes(&self, class: accounts::Class, is_unread: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().overlap == Overlap::Produce;
-        let starving = self.client.starves_since.get().map(|since| (self.last_started.get(), since));
+        let starving =
+            self.client.starves_since.get().filter(|_| is_unread).map(|since| (self.last_started.get(), since));
         let (bytes, since) = self.parked.get().or(starving).filter(|(bytes, _)| class_of(*bytes) == class)?;
         (!waits_for_disk && now.since(since) >= limits::MEMORY_PATIENCE).then_some(bytes)
+    }
+
+    /// Memory that requests of this class keep behind an answer that is left unread.
+    fn unread_bytes(&self, class: accounts::Class, now: Instant) -> Option<usize> {
+        let window = self.window.borrow();
+        let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
+        Some(sizes.filter(|bytes| class_of(*bytes) == class).sum()).filter(|bytes| *bytes > 0 && self.is_unread(now))
+    }
+
+    /// Whether its client has taken nothing of an answer for a while.
+    fn is_unread(&self, now: Instant) -> bool {
+        self.writing_since.get().is_some_and(|since| now.since(since) >= limits::SMALL_ANSWER_STALL)
     }
 
     /// Looks whether the client is gone while a request waits for long: what it sent after that is not read meanwhile,
@@ -731,7 +744,7 @@ impl Connections {
     }
 
     /// Ends connections whose requests stand still, for others wait for their memory; and those whose requests arrive slowly, or
-    /// wait behind another one of theirs, the slowest first, as long as these hold more than half of the class. Where all are slow
+    /// wait behind another one of theirs or its answer, the slowest first, as long as these hold more than half of the class. Where all are slow
     /// because there are so many, the rest moves on with the other half.
     fn cut_slow_bodies(&self, broker: &Broker, class: accounts::Class) {
         let now = broker.io().now();
@@ -740,10 +753,13 @@ impl Connections {
             return;
         }
         self.cut_bodies_at.set(Some(now));
+        let is_unread = self.list().iter().any(|connection| connection.is_unread(now));
         let is_candidate = |connection: &Rc<Connection>| {
             let body = connection.body.get().filter(|body| body.class() == class && body.is_slow(now));
             let slow = body.map(|body| (!body.is_stalled(now), body.rate(now), body.held));
-            let slow = slow.or_else(|| connection.parked_bytes(class, now).map(|bytes| (true, 0, bytes)));
+            let waiting =
+                || connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, is_unread, now));
+            let slow = slow.or_else(|| waiting().map(|bytes| (true, 0, bytes)));
             slow.filter(|_| !connection.is_cut.get())
         };
         let mut slow: Vec<_> = self
@@ -773,12 +789,8 @@ impl Connections {
             return;
         }
         self.cut_readers_at.set(Some(now));
-        let stalled_since = |connection: &Rc<Connection>| {
-            let since = connection.writing_since.get().filter(|_| !connection.is_cut.get());
-            since.filter(|since| now.since(*since) >= limits::SMALL_ANSWER_STALL)
-        };
         let mut stalled: Vec<_> = self.list();
-        stalled.retain(|connection| stalled_since(connection).is_some());
+        stalled.retain(|connection| !connection.is_cut.get() && connection.is_unread(now));
         stalled.sort_by_key(|connection| connection.writing_since.get());
         for connection in stalled.iter().take(stalled.len().div_ceil(4)) {
             connection.complain("its answers are not read, and others wait for the memory");

@@ -194,7 +194,11 @@ impl Client {
 
     /// The next answer, which must be that of the request with this number; `None` if the broker has closed the connection.
     /// Answers live as long as the test.
-    async fn try_answer<'a, R: Request<'a>>(&mut self, number: i32, version: i16) -> Option<R::Response<'static>> {
+    pub(crate) async fn try_answer<'a, R: Request<'a>>(
+        &mut self,
+        number: i32,
+        version: i16,
+    ) -> Option<R::Response<'static>> {
         let frame: &'static [u8] = Box::leak(self.receive().await?.to_vec().into_boxed_slice());
         let mut decoder = Decoder::new(frame);
         let header = ResponseHeader::decode(&mut decoder, R::API_KEY, version).expect("a header");

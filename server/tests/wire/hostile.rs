@@ -167,17 +167,23 @@ fn who_is_not_slow_is_served_however_many_there_are() {
     }
 }
 
-/// Asks for so many topics, none of which is there, and reads nothing of the answer before a while has passed.
+/// Asks for so many topics, none of which is there, and reads nothing of the answer before a while has passed. If it is cut
+/// off meanwhile it asks again, and reads at once.
 async fn ask_much_and_read_late(io: Io, address: SocketAddr, answered: Rc<Cell<usize>>) {
     const NAMES: usize = 10_000;
-    let mut client = Client::connect(&io, address, "late").await;
     let topic = |number| MetadataRequestTopic { name: Some(format!("{number:0150}").into()), ..Default::default() };
     let topics = Some((0..NAMES).map(topic).collect());
     let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-    let frame = client.frame(&request, 8);
-    client.send(frame).await;
-    io.sleep(Duration::from_secs(20)).await;
-    let response = client.answer::<MetadataRequest<'_>>(client.sent, 8).await;
+    let mut lateness = Duration::from_secs(20);
+    let response = loop {
+        let mut client = Client::connect(&io, address, "late").await;
+        let frame = client.frame(&request, 8);
+        client.try_send(frame).await;
+        io.sleep(std::mem::take(&mut lateness)).await;
+        if let Some(response) = client.try_answer::<MetadataRequest<'_>>(client.sent, 8).await {
+            break response;
+        }
+    };
     assert_eq!(response.topics.len(), NAMES);
     let unknown = ErrorCode::UnknownTopicOrPartition.code();
     assert!(response.topics.iter().all(|topic| topic.error_code == unknown));
@@ -185,7 +191,7 @@ async fn ask_much_and_read_late(io: Io, address: SocketAddr, answered: Rc<Cell<u
 }
 
 #[test]
-fn large_answers_that_are_not_read_wait_and_hold_up_nobody_else() {
+fn large_answers_that_are_not_read_hold_up_nobody_else() {
     const CLIENTS: usize = 16;
     Bench::with_memory(1, MEMORY, &[]).ask(|io, address| async move {
         let mut old = Client::connect(&io, address, "old").await;
@@ -197,6 +203,10 @@ fn large_answers_that_are_not_read_wait_and_hold_up_nobody_else() {
         for round in 0..30 {
             io.sleep(Duration::from_millis(500)).await;
             is_soon_acknowledged(&io, &mut old, round % 8, 100, "an old connection").await;
+            // This one needs the memory that their requests hold.
+            let began = io.now();
+            old.ask(&produce(round % 8, 500_000), 12).await;
+            assert!(io.now().since(began) < Duration::from_secs(5), "it has waited for them");
         }
         let deadline = io.now() + Duration::from_secs(60);
         while answered.get() < CLIENTS {

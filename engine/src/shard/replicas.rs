@@ -34,7 +34,7 @@ use crate::replication::{LogView, Metadata, Patience, Process, Replica};
 use links::{Link, Upstream};
 use mending::Mending;
 use repairs::Repairs;
-use sending::{Outlet, Throttles};
+use sending::{Outlet, Passed, Throttles};
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
 const TICK: Duration = Duration::from_millis(50);
@@ -57,8 +57,8 @@ pub(crate) struct Cluster {
     /// What is to be asked of the controller.
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_bell: Bell,
-    /// Throttled replicas are sent nothing before.
-    throttled_until: Cell<Instant>,
+    /// For replicas that this broker throttles as their leader.
+    throttled: Cell<Passed>,
     repairs: Repairs,
 }
 
@@ -105,7 +105,7 @@ impl Cluster {
             restless_bell: Bell::default(),
             isr_changes: RefCell::default(),
             isr_bell: Bell::default(),
-            throttled_until: Cell::default(),
+            throttled: Cell::default(),
             repairs: Repairs::default(),
         }
     }

@@ -15,9 +15,10 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::questions::{Question, Verdict};
+use super::sending::Passed;
 use super::{Cluster, process_of};
 use crate::io::local::{self, Bell};
-use crate::io::{Class, Instant, Pace, Stream};
+use crate::io::{Class, Pace, Stream};
 use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
@@ -85,8 +86,8 @@ pub(super) struct Link {
     /// Leaders that may have something to send: from memory, and from segments.
     pub due: Turns,
     pub behind: Turns,
-    /// Replicas that their own broker throttles are sent nothing before.
-    pub throttled_until: Cell<Instant>,
+    /// For replicas that their own broker throttles.
+    pub throttled: Cell<Passed>,
     asked: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_number: Cell<u64>,
 }
@@ -176,7 +177,7 @@ impl Shard {
             stats: self.io.stats().replication.peer(broker),
             due: Turns::default(),
             behind: Turns::default(),
-            throttled_until: Cell::default(),
+            throttled: Cell::default(),
             asked: RefCell::default(),
             last_number: Cell::new(0),
         });

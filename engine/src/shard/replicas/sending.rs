@@ -30,7 +30,7 @@ const PIECE_BYTES: usize = 512 << 10;
 const READ_RETRY: Duration = Duration::from_secs(1);
 /// A throttled piece has the bytes of so long, or one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
-/// After a piece nothing is sent for so long at most: the rate may have been raised.
+/// After a piece nothing is sent for so long at most, however low the rate.
 const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
@@ -65,6 +65,20 @@ impl Drop for Outlet {
 pub(super) struct Throttles {
     pub of_leader: bool,
     pub of_follower: bool,
+}
+
+/// The piece that a throttle has let pass last.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Passed {
+    at: Instant,
+    bytes: usize,
+}
+
+impl Passed {
+    /// When the next may, by the bytes a second of now: a rate that is raised acts at once.
+    fn next_at(self, rate: f64) -> Instant {
+        self.at + Duration::from_secs_f64(self.bytes as f64 / rate).min(LONGEST_THROTTLE)
+    }
 }
 
 /// What has become of a try to send from memory.
@@ -173,7 +187,7 @@ impl Shard {
         let end = offsets.end.min(log.borrow().durable_end_offset());
         let limits = self.limits(link, throttles);
         // The next tick looks at it again.
-        if end <= offsets.start || limits.iter().any(|(until, _)| now < until.get()) {
+        if end <= offsets.start || limits.iter().any(|(passed, rate)| now < passed.get().next_at(*rate)) {
             return Ok(());
         }
         let most =
@@ -189,27 +203,22 @@ impl Shard {
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
         self.push_appends(link, appends);
-        for (until, rate) in limits {
-            until.set(now + Duration::from_secs_f64(bytes as f64 / rate).min(LONGEST_THROTTLE));
-        }
+        limits.iter().for_each(|(passed, _)| passed.set(Passed { at: now, bytes }));
         Ok(())
     }
 
-    /// Of each throttle: until when it lets nothing pass, and this link's part of its rate, in bytes a second.
-    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<Instant>, f64)> {
+    /// Of each throttle: what it has let pass last, and this link's part of its rate, in bytes a second.
+    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<Passed>, f64)> {
         let image = self.image();
         let rate = |broker, name, links: usize| {
             (image.values_of(broker, &self.settings).number(name) as f64 / links as f64).max(1.0)
         };
         let of_leader = || {
-            (
-                &self.cluster().throttled_until,
-                rate(self.settings.node_id, "leader.replication.throttled.rate", self.shards),
-            )
+            (&self.cluster().throttled, rate(self.settings.node_id, "leader.replication.throttled.rate", self.shards))
         };
         let of_follower = || {
             let links = self.shards.max(image.brokers.get(&link.broker).map_or(1, |broker| broker.shards as usize));
-            (&link.throttled_until, rate(link.broker, "follower.replication.throttled.rate", links))
+            (&link.throttled, rate(link.broker, "follower.replication.throttled.rate", links))
         };
         throttles.of_leader.then(of_leader).into_iter().chain(throttles.of_follower.then(of_follower)).collect()
     }

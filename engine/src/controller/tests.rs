@@ -6,7 +6,9 @@ use futures_lite::future::block_on;
 use super::features::FeatureUpdate;
 use super::*;
 use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
+use crate::metadata::acls::{
+    AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
+};
 use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::configs::topic_configs;
@@ -155,7 +157,6 @@ fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
     assert_eq!(refused.error, ErrorCode::PolicyViolation);
     assert!(refused.message.is_some_and(|why| why.contains("--memory")));
     assert!(cluster.create_one(with_config("retention.ms", "1")).is_err());
-    let full = cluster.controller.image().setting_bytes;
     let denial = AclBinding {
         resource: ResourcePattern { kind: ResourceType::Topic, pattern: PatternType::Prefixed, name: "t".repeat(200) },
         rule: AclRule {
@@ -167,7 +168,10 @@ fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
     };
     cluster.handle(ControllerRequest::CreateAcls(vec![denial.clone()]));
     assert!(cluster.controller.image().acls.contains(&denial), "who has filled it can be denied");
-    let before = before + cluster.controller.image().setting_bytes - full;
+    let pattern = PatternFilter::Any;
+    let all =
+        AclFilter { kind: None, name: None, pattern, principal: None, host: None, operation: None, permission: None };
+    cluster.handle(ControllerRequest::DeleteAcls(vec![all]));
     assert!(cluster.create_one(topic("without", 1, 1)).is_ok(), "partitions have a bound of their own");
     let internal = NewTopic { name: "__consumer_offsets".to_owned(), ..with_config("cleanup.policy", "compact") };
     assert!(cluster.create_one(internal).is_ok());
@@ -176,7 +180,7 @@ fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
         ["t", "__consumer_offsets"].map(|name| TopicName { name: Some(name.to_owned()), id: Uuid::ZERO }).into(),
     ));
     assert_eq!(cluster.controller.image().setting_bytes, before, "who has gone takes nothing");
-    assert_eq!(cluster.alter(named("u"), &[(throttled, SET, Some(&long[800..]))]), Ok(()));
+    assert_eq!(cluster.alter(named("u"), &[(throttled, SET, Some(&long))]), Ok(()));
 }
 
 /// KAFKA-17870.

@@ -29,7 +29,6 @@ use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
 
-/// The one type of principals that there is.
 /// The most renewers of a token.
 const MOST_RENEWERS: usize = 100;
 /// The most that their names and the owner's have together, in bytes: each renewal writes them again.

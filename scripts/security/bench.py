@@ -26,6 +26,8 @@ PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], in
 LOADGEN = str(Path(os.environ["BROKER"]).with_name("loadgen"))
 # Of 1 KiB each: less than the tail's cache holds.
 RECORDS = 300_000
+# They are read so often: once takes a tenth of a second, and the time of a process is counted in hundredths.
+FETCHES = 6
 STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 
 
@@ -103,9 +105,10 @@ def wire_round(broker, listener, number):
     """MB/s and CPU-s/GB of produce, then of a fetch of the same records."""
     topic, figures = f"{listener}-{number}", []
     produce = f"produce --topic {topic} --create 4 --record-bytes 1024 --batch-bytes 65536 --records {RECORDS} --warmup 0"
-    for what, words in (("produce", produce), ("fetch", f"consume --topic {topic} --from earliest --until-end --warmup 0")):
-        report = broker.start_load(f"{broker.name}-{what}-{topic}", listener, f"{words} --broker-pid {broker.process.pid}")()
-        figures += [report["mb_per_s"], report["broker_cpu"]["per_gb"]]
+    for what, words, times in (("produce", produce, 1), ("fetch", f"consume --topic {topic} --from earliest --until-end --warmup 0", FETCHES)):
+        names = [f"{broker.name}-{what}-{topic}-{turn}" for turn in range(times)]
+        reports = [broker.start_load(name, listener, f"{words} --broker-pid {broker.process.pid}")() for name in names]
+        figures += [statistics.harmonic_mean(it["mb_per_s"] for it in reports), statistics.mean(it["broker_cpu"]["per_gb"] for it in reports)]
     broker.client().delete(topic)
     time.sleep(1)
     return figures

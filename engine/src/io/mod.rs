@@ -694,6 +694,22 @@ impl Socket {
         }
     }
 
+    /// Writes as much as the system takes without a wait; gives how much. An error is left for the next write to find.
+    fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
+        match &self.0 {
+            StreamBackend::Uring(stream) => stream.write_at_once(slices),
+            StreamBackend::Sim(_) => 0,
+        }
+    }
+
+    /// As [`Io::yield_now`], after [`Socket::write_at_once`] has taken all.
+    async fn yield_now(&self) {
+        match &self.0 {
+            StreamBackend::Uring(_) => uring::yield_now().await,
+            StreamBackend::Sim(_) => unreachable!("it takes nothing at once"),
+        }
+    }
+
     async fn write(&self, mut chunks: Vec<Bytes>) -> io::Result<()> {
         chunks.retain(|chunk| !chunk.is_empty());
         while !chunks.is_empty() {

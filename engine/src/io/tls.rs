@@ -25,8 +25,8 @@ const READ_BYTES: std::ops::RangeInclusive<usize> = 2 << 10..=256 << 10;
 const SEALED_BYTES: usize = 256 << 10;
 /// So much ciphertext may come after the handshake without any plaintext: a record, and tickets. rustls would keep 64 KiB of a message.
 const FRUITLESS_BYTES: usize = RECORD_BYTES + (8 << 10);
-/// So many chunks are given to rustls at a time.
-const SLICES: usize = 64;
+/// So many chunks are given to rustls at a time: an answer has two for each partition.
+const SLICES: usize = 1024;
 
 /// One end of a connection under TLS.
 pub(super) struct Session {
@@ -50,7 +50,9 @@ impl Drop for Turn<'_> {
 }
 
 impl Session {
-    pub(super) fn new(tls: Connection) -> Session {
+    pub(super) fn new(mut tls: Connection) -> Session {
+        // `seal` has its own bound.
+        tls.set_buffer_limit(None);
         let (arrived, fruitless, is_writing, written) = Default::default();
         Session { tls: tls.into(), arrived, fruitless, is_writing, written }
     }
@@ -117,8 +119,14 @@ impl Session {
         chunks.retain(|chunk| !chunk.is_empty());
         let _turn = self.written.until(|| self.turn()).await;
         while !chunks.is_empty() {
-            let sealed = self.seal(&mut chunks)?;
-            socket.write(vec![sealed]).await?;
+            // Only an operation of the ring needs a copy of the records. That of a short one costs less than a system call.
+            if self.seal(&mut chunks)? > RECORD_BYTES {
+                self.tls.borrow_mut().write_tls(&mut AtOnce(socket))?;
+            }
+            match self.take_records()? {
+                rest if rest.is_empty() => socket.yield_now().await,
+                rest => socket.write(vec![rest]).await?,
+            }
         }
         Ok(())
     }
@@ -138,9 +146,7 @@ impl Session {
             return Ok(());
         }
         let Some(_turn) = self.turn() else { return Ok(()) };
-        let mut said = Vec::new();
-        take_records(&mut self.tls.borrow_mut(), &mut said)?;
-        socket.write(vec![said.into()]).await
+        socket.write(vec![self.take_records()?]).await
     }
 
     /// Waits for ciphertext, as much as holds `room` bytes.
@@ -195,23 +201,41 @@ impl Session {
         Ok(Some(opened))
     }
 
-    /// The records of the first bytes of `chunks`, which it takes off.
-    fn seal(&self, chunks: &mut Vec<Bytes>) -> io::Result<Bytes> {
+    /// Has rustls make records of the first bytes of `chunks`, which it takes off; gives how many.
+    fn seal(&self, chunks: &mut Vec<Bytes>) -> io::Result<usize> {
         let mut tls = self.tls.borrow_mut();
-        let mut left = chunks.iter().map(Bytes::len).sum::<usize>().min(SEALED_BYTES);
-        let mut sealed = Vec::with_capacity(sealed_size(left));
-        take_records(&mut tls, &mut sealed)?;
-        while left > 0 {
-            // A record at a time stays in the processor's cache between its sealing and its copy.
-            let taken = tls.writer().write_vectored(&front(chunks, left.min(RECORD_BYTES)))?;
-            if taken == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            advance(chunks, taken);
-            left -= taken;
-            take_records(&mut tls, &mut sealed)?;
+        let taken = tls.writer().write_vectored(&front(chunks, SEALED_BYTES))?;
+        if taken == 0 && !tls.wants_write() {
+            return Err(io::ErrorKind::WriteZero.into());
         }
-        Ok(sealed.into())
+        advance(chunks, taken);
+        Ok(taken)
+    }
+
+    /// A copy of all records that have not left.
+    fn take_records(&self) -> io::Result<Bytes> {
+        let (mut tls, mut records) = (self.tls.borrow_mut(), Vec::new());
+        while tls.wants_write() {
+            tls.write_tls(&mut records)?;
+        }
+        Ok(records.into())
+    }
+}
+
+/// Writes what a socket takes without a wait, which may be nothing.
+struct AtOnce<'s>(&'s Socket);
+
+impl Write for AtOnce<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        Ok(self.0.write_at_once(slices))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -227,11 +251,4 @@ fn front(chunks: &[Bytes], mut bytes: usize) -> Vec<IoSlice<'_>> {
 
 fn sealed_size(bytes: usize) -> usize {
     bytes + (bytes / RECORD_BYTES + 1) * RECORD_OVERHEAD
-}
-
-fn take_records(tls: &mut Connection, out: &mut Vec<u8>) -> io::Result<()> {
-    while tls.wants_write() {
-        tls.write_tls(out)?;
-    }
-    Ok(())
 }

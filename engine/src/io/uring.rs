@@ -236,7 +236,7 @@ impl UringIo {
 
     /// See [`super::Io::yield_now`].
     pub(crate) async fn yield_now(&self) {
-        glommio::executor().yield_task_queue_now().await;
+        yield_now().await;
     }
 
     /// See [`super::Io::terminated`]. Once asked, it stays so.
@@ -331,6 +331,11 @@ impl UringIo {
     async fn done(&self, op: Op) -> io::Result<()> {
         self.0.start(op).await.0.map(|_| ())
     }
+}
+
+/// See [`super::Io::yield_now`].
+pub(super) async fn yield_now() {
+    glommio::executor().yield_task_queue_now().await;
 }
 
 /// The descriptor of a shared file in the form that operations own.

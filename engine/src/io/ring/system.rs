@@ -142,6 +142,16 @@ pub(in crate::io) fn peer_has_ended(socket: BorrowedFd<'_>) -> bool {
     changed > 0 && state.revents != 0
 }
 
+/// Sends what a connected socket takes without a wait; gives how much, and 0 for any error.
+pub(in crate::io) fn send_at_once(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
+    // SAFETY: all zeros are a header without address, data or control.
+    let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
+    (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len() as _);
+    // SAFETY: an `IoSlice` is an `iovec`; the kernel only reads them and their bytes, and is done when the call returns.
+    let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
+    usize::try_from(sent).unwrap_or(0)
+}
+
 /// How many bytes have come that nobody has read.
 pub(in crate::io) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
     let mut bytes: libc::c_int = 0;

@@ -93,6 +93,11 @@ impl UringStream {
         }
     }
 
+    /// Writes a first part of `slices` without a wait, or nothing.
+    pub(in crate::io) fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
+        system::send_at_once(self.socket.as_fd(), slices)
+    }
+
     /// See [`crate::io::Stream::shutdown`].
     pub(crate) fn shutdown(&self) {
         // A connection that is gone already has nothing to end.

@@ -86,6 +86,11 @@ pub fn describe(
     }
 }
 
+/// All configs of a topic that has none of its own, sorted by name.
+pub fn topic_defaults(image: &MetadataImage, settings: &Settings) -> Vec<ConfigEntry> {
+    topic_entries(&Default::default(), &image.broker_values(settings))
+}
+
 /// All configs of a subscription to metrics.
 fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry> {
     let kind = ResourceKind::ClientMetrics;

@@ -26,7 +26,7 @@ pub mod voters;
 
 use std::sync::Arc;
 
-pub use describe::{ConfigEntry, ConfigSynonym, describe};
+pub use describe::{ConfigEntry, ConfigSynonym, describe, topic_defaults};
 pub use request::{
     ConfigChange, ConfigResource, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions,
     NewTopic, NewTopicState, ProducerIds, Setting, TopicName,

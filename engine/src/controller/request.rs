@@ -302,7 +302,7 @@ pub struct NewTopicState {
     pub partitions: i32,
     /// How many replicas each has.
     pub replication_factor: i16,
-    /// All its configs, sorted by name.
+    /// The configs that are its own, sorted by name. Who asks knows the others: see [`super::topic_defaults`].
     pub configs: Vec<ConfigEntry>,
 }
 

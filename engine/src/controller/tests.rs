@@ -11,7 +11,6 @@ use crate::metadata::acls::{
 };
 use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::configs::in_force::TopicConfig;
-use crate::metadata::configs::topic_configs;
 use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, own_profile};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
@@ -199,7 +198,7 @@ fn a_topic_is_what_was_asked_for() {
     let state = cluster.create_one(topic("t1", -1, -1)).expect("a topic");
     assert_eq!((state.partitions, state.replication_factor), (4, 1));
     assert!(!state.id.is_zero() && !state.id.to_string().starts_with('-'));
-    assert_eq!(state.configs.len(), topic_configs::TOPIC_CONFIGS.len());
+    assert_eq!(state.configs, [], "it has none of its own");
     let made = cluster.topic("t1");
     assert_eq!(made.id, state.id);
     assert_eq!(made.partitions.len(), 4);

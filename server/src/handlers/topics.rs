@@ -9,6 +9,7 @@ use std::rc::Rc;
 use engine::controller::topics::check_name;
 use engine::controller::{
     ConfigEntry, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions, NewTopic, TopicName,
+    topic_defaults,
 };
 use engine::io::Pace;
 use engine::protocol::messages::create_partitions::{
@@ -69,6 +70,7 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     quota.settle(failed.filter_map(|topic| counted.remove(&topic.name)));
     created.extend(refused);
     let may_see_configs = |name: &str| allows(broker, call, Operation::DescribeConfigs, Resource::Topic(name));
+    let defaults = topic_defaults(&broker.image(), broker.settings());
     let topics = created.iter().map(|created| match &created.result {
         Ok(state) if !may_see_configs(&created.name) => CreatableTopicResult {
             name: Str::Borrowed(&created.name),
@@ -84,7 +86,7 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             error_message: None,
             num_partitions: state.partitions,
             replication_factor: state.replication_factor,
-            configs: Some(state.configs.iter().map(created_config).collect()),
+            configs: Some(defaults.iter().map(|default| created_config(&state.configs, default)).collect()),
             ..Default::default()
         },
         Err(refused) => CreatableTopicResult {
@@ -158,7 +160,8 @@ fn new_topic(topic: &CreatableTopic<'_>) -> NewTopic {
     }
 }
 
-fn created_config(entry: &ConfigEntry) -> CreatableTopicConfigs<'_> {
+fn created_config<'e>(own: &'e [ConfigEntry], default: &'e ConfigEntry) -> CreatableTopicConfigs<'e> {
+    let entry = own.iter().find(|entry| entry.name == default.name).unwrap_or(default);
     CreatableTopicConfigs {
         name: Str::Borrowed(&entry.name),
         value: entry.value.as_deref().map(Str::Borrowed),

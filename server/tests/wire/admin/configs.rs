@@ -223,3 +223,20 @@ fn each_config_says_what_it_is_for_to_who_asks() {
         assert_eq!(client.ask(&described(4, "1", &needed), 4).await.results[0].configs.len(), 2);
     });
 }
+
+#[test]
+fn a_new_topic_is_answered_with_its_own_configs_and_all_others() {
+    Bench::new(23, &[("log.retention.ms", "7000")]).ask(|io, address| async move {
+        let mut client = Client::connect(&io, address, "test").await;
+        let mut request = topic("t", 1);
+        request.topics[0].configs.push(CreatableTopicConfig { name: "segment.ms".into(), value: Some("9000".into()) });
+        let made = client.ask(&request, 7).await.topics.remove(0).configs.expect("it may see them");
+        let made: Vec<_> = made.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source)).collect();
+        assert!(made.contains(&("segment.ms", Some("9000"), 1)) && made.contains(&("retention.ms", Some("7000"), 4)));
+        let resource =
+            DescribeConfigsResource { resource_type: 2, resource_name: "t".into(), configuration_keys: None };
+        let shown = client.ask(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() }, 4).await;
+        let shown = shown.results[0].configs.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source));
+        assert_eq!(made, shown.collect::<Vec<_>>());
+    });
+}

@@ -22,6 +22,7 @@ use crate::access::{allows, authorize, authorized_operations};
 use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::limits;
 
 /// A member lives, joins or leaves.
 ///
@@ -37,6 +38,9 @@ pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     let group = request.group_id.to_string();
     if let Err(error) = authorize(broker, call, Operation::Read, Resource::Group(&group)) {
         return refuse(error);
+    }
+    if group.len() > limits::SHARE_GROUP_ID_BYTES {
+        return refuse(ErrorCode::InvalidGroupId);
     }
     let may_see = |name: &Str<'_>| authorize(broker, call, Operation::Describe, Resource::Topic(name));
     if let Some(error) = request.subscribed_topic_names.iter().flatten().map(may_see).find_map(Result::err) {

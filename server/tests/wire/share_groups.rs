@@ -697,6 +697,14 @@ fn offsets_of_groups_and_topics_that_are_not_there_are_refused() {
         let refused = client.ask(&delete("", &["t"]), 0).await;
         let why = refused.error_message.as_deref();
         assert_eq!((refused.error_code, why), (E::InvalidGroupId.code(), Some("The group id is invalid.")));
+        let (group_id, subscribed_topic_names) = ("g".repeat(513).into(), Some(vec!["t".into()]));
+        let long = ShareGroupHeartbeatRequest {
+            group_id,
+            member_id: "m".into(),
+            subscribed_topic_names,
+            ..Default::default()
+        };
+        assert_eq!(client.ask(&long, 1).await.error_code, E::InvalidGroupId.code(), "its members could not fetch");
         let unknown = E::GroupIdNotFound.code();
         assert_eq!(client.ask(&delete("other", &["t"]), 0).await.error_code, unknown);
         let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };

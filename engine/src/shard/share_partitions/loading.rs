@@ -25,7 +25,8 @@ impl Shard {
             let state = match shard.loaded_share(id, &group).await {
                 Ok(machine) => State::Active(machine),
                 Err(error) => {
-                    tracing::warn!(partition = %id, group, error = error.name(), "a share partition is not loaded");
+                    // Any member can have this happen to thousands of partitions, and is told.
+                    tracing::debug!(partition = %id, group, error = error.name(), "a share partition is not loaded");
                     State::Failed(told_to_members(error))
                 }
             };

@@ -30,6 +30,8 @@ pub enum Class {
     AnswersSmall,
     /// Answers, until they are written.
     Answers,
+    /// Answers that are made, and wait for one of the two classes before.
+    AnswersWaiting,
     /// Appended batches that are in no segment yet.
     Undrained,
     /// Drained batches that are kept for those who read the end of a log.
@@ -62,12 +64,13 @@ pub enum Class {
 
 impl Class {
     /// All classes, in the order of their numbers.
-    pub const ALL: [Class; 19] = [
+    pub const ALL: [Class; 20] = [
         Class::ReceivedSmall,
         Class::Received,
         Class::ReceivedLarge,
         Class::AnswersSmall,
         Class::Answers,
+        Class::AnswersWaiting,
         Class::Undrained,
         Class::TailCache,
         Class::Producers,
@@ -133,6 +136,8 @@ const fn account_shares(class: Class) -> u64 {
         Class::Replies => 1,
         // They take the tail cache's, all of it if need be.
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
+        // It is for a moment, or for clients that are about to be cut off: see `Accounts::new`.
+        Class::AnswersWaiting => 0,
     }
 }
 
@@ -191,6 +196,8 @@ impl Accounts {
                 Class::Partitions => return bytes_for_partitions(memory_bytes),
                 // There are as many of them as all cores together have memory for, and they may end unevenly.
                 Class::Connections => return memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize,
+                // All members of a group are answered at once, and what they are told fits the memory of groups twice.
+                Class::AnswersWaiting => return memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize / 8,
                 _ => memory_bytes.max(LEAST_MEMORY_PER_CORE),
             };
             (memory / ACCOUNT_SHARES_IN_ALL * account_shares(class)) as usize
@@ -239,7 +246,10 @@ impl Accounts {
     /// Bytes of their own shares that the classes other than those of logs do not hold.
     pub(crate) fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
-            !matches!(class, Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections)
+            !matches!(
+                class,
+                Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections | Class::AnswersWaiting
+            )
         };
         let others = Class::ALL.into_iter().filter(is_other);
         others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()

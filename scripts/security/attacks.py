@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives import serialization
 import lab
 import wire
 from lab import PASSWORDS, Certificate, b64, frame
+from schema import Repeat
 
 FLOOD = int(os.environ.get("FLOOD", 10_000))
 CLOSED, REFUSED, SERVED = "closed", "58, closed", "0, served"
@@ -98,6 +99,20 @@ def _(it):
     client = it.user("alice")
     os.write(client.socket.fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
     client.end()
+
+
+@attack("record: control, 6 MB to a reader that stops and goes on", "the same")
+def _(it):
+    it.operator.create("long", 1)
+    batch = wire.batch([wire.record(os.urandom(300_001))])
+    for _ in range(20):
+        it.operator.produce("long", [(0, batch)])
+    client, fetch = it.user("admin"), wire.fetch("long", [(0, 0)], partition_max_bytes=16 << 20)
+    plain = it.operator.ask(*wire.FETCH, fetch)
+    assert len(plain["Responses"][0]["Partitions"][0]["Records"]) == 20 * len(batch)
+    client.send(*wire.FETCH, fetch)
+    time.sleep(0.3)
+    return "the same" if client.answer(*wire.FETCH) == plain == client.ask(*wire.FETCH, fetch) else "another"
 
 
 # --- certificates
@@ -336,6 +351,32 @@ attack("rights: none, and a pattern that takes 16 s", "128",
        lambda it: it.user("alice").ask("ListTransactions", 2, {"TransactionalIdPattern": "(?i)" + "[ -\U0010ffff]" * 3000})["ErrorCode"])
 attack("rights: none, and a session of names of 32 kB", "0",
        lambda it: it.user("alice").ask("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "x" * 32_000, "Partitions": [{}]}]})["SessionId"])
+attack("rights: none, and a request that names a million things", CLOSED,
+       lambda it: len(it.user("alice").ask("Fetch", 4, {"Topics": [{"Topic": "t", "Partitions": Repeat({}, 1_000_000)}]})))
+
+
+@attack("rights: none, and the fetch session of another", r"\{70\}, and it goes on")
+def _(it):
+    it.operator.create("payroll", 1)
+    # Connections are dealt to the cores in turn, and each core has sessions of its own.
+    owner, others = it.user("admin"), [it.user("alice") for _ in range(2 * os.cpu_count())]
+    session = owner.ask("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "payroll", "Partitions": [{}]}]})["SessionId"]
+    codes = [{alice.ask("Fetch", 11, {"SessionId": session, "SessionEpoch": epoch})["ErrorCode"] for alice in others} for epoch in (9, 1, -1)]
+    return f"{codes[0] | codes[1]}, and it {'ends' if owner.ask('Fetch', 11, {'SessionId': session, 'SessionEpoch': 1})['ErrorCode'] else 'goes on'}"
+
+
+@attack("rights: none, and answers that are not read after a Fetch, as if by a consumer", "a consumer is served")
+def _(it):
+    it.operator.create("consumed", 1)
+    it.operator.produce("consumed", [(0, wire.batch([wire.record(bytes(100_000))]))])
+    fetch, hogs = wire.fetch("consumed", [(0, 0)], wait_ms=18_000), [it.user("alice") for _ in range(8)]
+    describe = hogs[0].frame("DescribeConfigs", 4, {"Resources": Repeat({"ResourceType": 2, "ResourceName": "x" * 200, "ConfigurationKeys": None}, 100_000)})
+    for hog in hogs:
+        hog.ask(*wire.FETCH, fetch)
+    for hog in hogs:
+        threading.Thread(target=answer, args=(lambda _, hog=hog: hog.raw(describe), it), daemon=True).start()
+    time.sleep(2)
+    return "a consumer " + ("is served" if it.user("admin").ask(*wire.FETCH, fetch)["Responses"][0]["Partitions"][0]["Records"] else "waits")
 
 
 @attack("rights: a fetch that waits beyond its token", "0 bytes")
@@ -440,8 +481,35 @@ def flood(it, listener, data):
     for _ in range(FLOOD):
         sockets.append(socket.create_connection(("127.0.0.1", it.ports[listener]), 20))
         answer(lambda _: sockets[-1].sendall(data), it)
+    return borne(it)
+
+
+def borne(it):
     is_served, most = it.user("alice").is_served(), lab.status_mib(it.process.pid, "VmHWM")
     return f"others are {'served' if is_served else 'not served'}, {most} MiB at most is {'within' if most << 20 <= lab.MEMORY else 'beyond'} --memory"
+
+
+def same_assignment(it):
+    it.operator.find_coordinator("synced")
+    protocol = {"SessionTimeoutMs": 30_000, "RebalanceTimeoutMs": 1000, "ProtocolType": "x", "Protocols": [{"Name": "p"}]}
+    joined = it.operator.ask("JoinGroup", 3, {"GroupId": "synced", **protocol})
+    sync = {"GroupId": "synced", "GenerationId": joined["GenerationId"], "MemberId": joined["MemberId"]}
+    assert it.operator.ask("SyncGroup", 3, {**sync, "Assignments": [{"MemberId": joined["MemberId"], "Assignment": bytes(900_000)}]})["ErrorCode"] == 0
+    hogs = [lab.Client(it.ports["PLAINTEXT"], receive_buffer=4096) for _ in range(2000)]
+    for hog in hogs:
+        answer(lambda _: hog.raw(hog.frame("SyncGroup", 3, sync) * 6), it)
+    time.sleep(5)
+    return borne(it)
+
+
+def many_topics(it):
+    topics = [{"Name": f"t{number}", "NumPartitions": 1, "ReplicationFactor": 1} for number in range(10_000)]
+    clients = [it.connect("PLAINTEXT") for _ in range(20)]
+    frame = clients[0].frame("CreateTopics", 7, {"Topics": topics, "timeoutMs": 30_000, "validateOnly": True})
+    askers = [threading.Thread(target=lambda client=client: client.raw(frame).receive()) for client in clients]
+    [asker.start() for asker in askers]
+    [asker.join() for asker in askers]
+    return borne(it)
 
 
 if FLOOD:
@@ -451,6 +519,8 @@ if FLOOD:
     attack("flood: most of a hello of 64 KiB", BORNE,
            lambda it: flood(it, "SASL_SSL", b"\x16\x03\x01\x00\x04\x01\x00\xff\xf0" + (b"\x16\x03\x01\x3a\x98" + bytes(15_000)) * 4))
     attack("flood: the beginning of a token of 60 kB", BORNE, lambda it: flood(it, "SASL_PLAINTEXT", struct.pack(">i", 60_000) + bytes(30_000)))
+    attack("flood: the same assignment of 900 kB, which is not read", BORNE, same_assignment)
+    attack("flood: whether 10 000 topics could be made", BORNE, many_topics)
 
 
 # --- what the broker has written down
@@ -463,14 +533,16 @@ def _(it):
 
 @attack("audit: denials without end, and a line of one's own", "counted, a change is not lost")
 def _(it):
-    alice = it.user("alice")
+    alice, before = it.user("alice"), it.text("audit").rfind("\n") + 1
     for number in range(5):
         alice.ask("Metadata", 9, {"Topics": [{"Name": f'x{number}{n}"}}\n{{"event":"forged"}}'} for n in range(500)]})
     it.operator.create("in-the-flood", 1)
-    eventually(lambda: '"missing"' in it.text("audit") and it.text("audit").endswith("\n"))
-    lines = [json.loads(line) for line in it.text("audit").splitlines()]
+    # A thread of its own writes them, some time after the answer.
+    eventually(lambda: all(word in it.text("audit")[before:] for word in ('"missing"', "in-the-flood")))
+    lines = [json.loads(line) for line in it.text("audit")[before:].split("\n")[:-1]]
     assert not any(line["event"] == "forged" for line in lines)
-    return "counted, a change is " + ("not lost" if any(line.get("what") == ["in-the-flood"] for line in lines) else "lost")
+    is_counted = any(line["event"] == "missing" and line["of"] == "denied" for line in lines)
+    return f"{'counted' if is_counted else 'not counted'}, a change is " + ("not lost" if any(line.get("what") == ["in-the-flood"] for line in lines) else "lost")
 
 
 @attack("audit: a change behind long ones, after the file was rotated", "True")
@@ -513,6 +585,7 @@ def main():
         try:
             for name, wanted, act in chosen:
                 most = it.sockets()
+                it.forget_peak()
                 said = answer(act, it)
                 gc.collect()
                 holds = re.fullmatch(wanted, said) and eventually(lambda: it.sockets() <= most) and it.operator.is_served()

@@ -132,6 +132,9 @@ class Lab:
         """MiB of memory, and descriptors."""
         return status_mib(self.process.pid, "VmRSS"), len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
+    def forget_peak(self):
+        Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
+
     def sockets(self):
         """Files come and go by themselves."""
         return sum("socket:" in os.path.realpath(path) for path in Path(f"/proc/{self.process.pid}/fd").iterdir())

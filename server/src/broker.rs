@@ -24,6 +24,7 @@ use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
 use engine::metadata::image::MetadataImage;
 use engine::node::{Core, NodeConfig};
+use engine::protocol::MAX_ELEMENTS;
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
@@ -91,7 +92,7 @@ pub struct Broker {
     pub quotas: Rc<QuotaManager>,
     /// Rings when the node stops.
     pub stopping: Bell,
-    /// Rings when somebody waits for the memory of small answers.
+    /// Rings when somebody waits for the memory of answers.
     pub wants_room: Bell,
 }
 
@@ -100,6 +101,8 @@ pub struct Broker {
 pub struct FixedLimits {
     /// The largest request in bytes (`socket.request.max.bytes`).
     pub request_bytes: usize,
+    /// The most elements of all arrays of a request, by `--memory`.
+    pub request_elements: usize,
     /// The most bytes of a Fetch answer (`fetch.max.bytes`).
     pub fetch_bytes: usize,
     /// Whether consumers are sent to a follower in their rack (`replica.selector.class`).
@@ -119,11 +122,12 @@ pub struct FixedLimits {
 }
 
 impl FixedLimits {
-    fn new(values: &BrokerValues<'_>) -> FixedLimits {
+    fn new(values: &BrokerValues<'_>, memory_bytes: u64) -> FixedLimits {
         let size = |name| usize::try_from(values.number(name)).unwrap_or(0);
         let idle_ms = u64::try_from(values.number("connections.max.idle.ms")).unwrap_or(u64::MAX);
         FixedLimits {
             request_bytes: size("socket.request.max.bytes"),
+            request_elements: limits::request_elements(memory_bytes).min(MAX_ELEMENTS),
             fetch_bytes: size("fetch.max.bytes"),
             reads_by_rack: values.text("replica.selector.class").is_some(),
             idle: Duration::from_millis(idle_ms),
@@ -143,7 +147,7 @@ impl Broker {
     pub fn new(core: Core, config: Arc<BrokerConfig>) -> Rc<Broker> {
         let image = core.image();
         let values = image.broker_values(&config.node.settings);
-        let fixed = FixedLimits::new(&values);
+        let fixed = FixedLimits::new(&values, config.node.memory_bytes);
         let accounts = config.shared.accounts.clone();
         let quotas = Rc::new(QuotaManager::new(core.clone(), accounts, &values, config.node.memory_bytes));
         let authorizer = Authorizer::new(&values).map(Arc::new);

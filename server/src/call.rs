@@ -15,7 +15,7 @@ use engine::node::coordinators::Stopping;
 use engine::protocol::frame::PREFIX_BYTES;
 use engine::protocol::messages::{FetchRequest, JoinGroupRequest, ProduceRequest, ShareFetchRequest, SyncGroupRequest};
 use engine::protocol::{
-    ApiKey, DecodeError, Decoder, EncodeError, Encoder, Message, Request, RequestHeader, ResponseHeader,
+    ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
 };
 
 use crate::apis::Api;
@@ -40,6 +40,9 @@ pub enum HangUp {
     /// It cannot be read.
     #[error("malformed request: {0}")]
     Malformed(#[from] DecodeError),
+    /// Its arrays have more than so many elements.
+    #[error("a request names more than {0} things; 4 KiB of --memory are needed for each")]
+    NamesTooMany(usize),
     /// Its API is not served, or not in this version.
     #[error("{} version {version} is not served", api_key.name())]
     NotServed {
@@ -54,6 +57,9 @@ pub enum HangUp {
     /// Its client is not known, or not any more.
     #[error("{0}")]
     Unauthenticated(&'static str),
+    /// No answer reaches its client, which has waited for memory.
+    #[error("its client is gone")]
+    Gone,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
@@ -91,6 +97,8 @@ pub struct Call {
     frame: Bytes,
     client_id: Bytes,
     body: usize,
+    /// So many elements its arrays may have.
+    most_elements: usize,
     /// Memory reserved for the frame.
     held: RefCell<Reservation>,
     /// Memory reserved for what it is unpacked into, and for its answer, if it names very much.
@@ -102,7 +110,13 @@ impl Call {
     ///
     /// # Errors
     /// If it cannot be read or is not served.
-    pub fn open(frame: Bytes, held: Reservation, client: Rc<Client>, quotas: Rc<QuotaManager>) -> Result<Call, HangUp> {
+    pub fn open(
+        frame: Bytes,
+        held: Reservation,
+        client: Rc<Client>,
+        quotas: Rc<QuotaManager>,
+        most_elements: usize,
+    ) -> Result<Call, HangUp> {
         let mut decoder = Decoder::new(&frame);
         let header = RequestHeader::decode(&mut decoder)?;
         let (api_key, version) = (header.api_key, header.api_version);
@@ -127,6 +141,7 @@ impl Call {
             correlation_id,
             client_id,
             body,
+            most_elements,
             frame,
             held: RefCell::new(held),
             unpacked: RefCell::default(),
@@ -158,8 +173,13 @@ impl Call {
     /// # Errors
     /// If it cannot be read.
     pub fn decode<'a, R: Request<'a>>(&'a self) -> Result<R, HangUp> {
-        let mut decoder = Decoder::new(&self.frame[self.body..]);
-        Ok(R::decode(&mut decoder, self.version)?)
+        let mut decoder = Decoder::with_elements(self.body(), self.most_elements);
+        R::decode(&mut decoder, self.version).map_err(|error| match error {
+            DecodeError::TooManyElements if self.most_elements < MAX_ELEMENTS => {
+                HangUp::NamesTooMany(self.most_elements)
+            }
+            error => error.into(),
+        })
     }
 
     /// Whether it names so many things that it takes far more memory than its size once it is read.
@@ -215,7 +235,7 @@ impl Call {
             ApiKey::Fetch | ApiKey::ShareFetch => chunks.iter().map(Bytes::len).sum(),
             _ => distinct_bytes(&chunks),
         };
-        Ok(Answer { chunks, memory, held: None, close: false, throttle, has_own_memory: false })
+        Ok(Answer { chunks, memory, held: None, meanwhile: None, close: false, throttle, has_own_memory: false })
     }
 
     /// Counts the answer that the client is going to get.
@@ -299,6 +319,8 @@ pub struct Answer {
     pub memory: usize,
     /// Memory reserved for it.
     pub held: Option<Reservation>,
+    /// What stands for the rest of it until there is memory for all.
+    pub meanwhile: Option<Reservation>,
     /// Whether the connection is closed after it.
     pub close: bool,
     /// How long the connection is not read from after it.
@@ -337,6 +359,7 @@ impl Answer {
             chunks: Vec::new(),
             memory: 0,
             held: None,
+            meanwhile: None,
             close: false,
             throttle: Duration::ZERO,
             has_own_memory: true,
@@ -375,5 +398,5 @@ pub fn reserve_now(accounts: &Accounts, mut answer: Answer) -> Result<Answer, An
     let mut held = held.unwrap_or_else(|| accounts.nothing(class));
     let has_room = held.try_grow(bytes.saturating_sub(held.bytes()));
     answer.held = Some(held);
-    if has_room { Ok(answer) } else { Err(answer) }
+    if has_room { Ok(Answer { meanwhile: None, ..answer }) } else { Err(answer) }
 }

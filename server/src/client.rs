@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub enum Presence {
 /// Who is at the other end of a connection.
 pub struct Client {
     /// Its principal, `User:name`, once it is known.
-    principal: OnceCell<String>,
+    principal: OnceCell<Rc<str>>,
     is_by_token: Cell<bool>,
     /// When it has to have authenticated again.
     pub session_end: Cell<Option<Instant>>,
@@ -46,6 +47,8 @@ pub struct Client {
     pub number: u64,
     /// A checksum of the partitions and offsets with which it was last sent to followers.
     pub sent_away: Cell<u32>,
+    /// Whether it was ever given records.
+    pub is_consumer: Cell<bool>,
     /// Since when a request of it waits for the memory of large answers, if one does.
     pub starves_since: Cell<Option<Instant>>,
     presence: Cell<Presence>,
@@ -66,6 +69,7 @@ impl Client {
             listener,
             number,
             sent_away: Cell::new(0),
+            is_consumer: Cell::new(false),
             starves_since: Cell::new(None),
             presence: Cell::new(Presence::Here),
             changed: Bell::default(),
@@ -74,7 +78,7 @@ impl Client {
 
     /// It has shown who it is, for the first time or again.
     pub fn know(&self, identity: Identity) {
-        self.principal.get_or_init(|| principal_of(&identity.user));
+        self.principal.get_or_init(|| principal_of(&identity.user).into());
         assert_eq!(self.user(), identity.user, "a connection has one user");
         self.is_by_token.set(identity.is_by_token);
     }
@@ -100,24 +104,22 @@ impl Client {
         self.session_end.get().map_or(wanted, |end| end.min(wanted))
     }
 
-    /// The client as ACLs know it.
+    /// `User:name`.
     ///
     /// # Panics
     /// If it is not known: then nobody may ask what it may do.
+    pub fn principal(&self) -> &Rc<str> {
+        self.principal.get().expect("no handler has a request of who is not known")
+    }
+
+    /// The client as ACLs know it.
     pub fn subject(&self) -> Subject<'_> {
-        Subject {
-            principal: self.principal.get().expect("no handler has a request of who is not known"),
-            host: &self.host,
-        }
+        Subject { principal: self.principal(), host: &self.host }
     }
 
     /// The client as the audit knows it.
     pub fn who(&self) -> Who<'_> {
-        Who {
-            principal: self.principal.get().map(String::as_str),
-            peer: self.peer,
-            listener: self.listener.config.name(),
-        }
+        Who { principal: self.principal.get().map(Rc::as_ref), peer: self.peer, listener: self.listener.config.name() }
     }
 
     /// What it takes this node for.

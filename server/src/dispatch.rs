@@ -19,7 +19,7 @@ use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp, memory_of, reserve_now};
 use crate::handlers::{self, produce};
-use crate::memory::{wait_for_memory, with_memory};
+use crate::memory::{until_written, wait_for_memory, with_memory};
 use crate::{changes, limits};
 
 /// A request that has started.
@@ -72,7 +72,7 @@ impl Pending {
 pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
     match call.api_key {
         ApiKey::Produce => {
-            room_for_many(broker, &call).await;
+            room_for_many(broker, &call).await?;
             return Ok(Pending::Produce(Box::new(produce::start(broker, call).await?)));
         }
         ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
@@ -83,11 +83,7 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
     if call.api.changes_the_cluster() {
         changes::catch_up(broker, &call).await;
     }
-    let held = room_to_unpack(broker, &call).await;
-    if held.as_ref().is_some_and(|held| held.bytes() == 0) {
-        // Its client has gone while it waited.
-        return Ok(Pending::Answered(Some(Answer::hang_up())));
-    }
+    let held = room_to_unpack(broker, &call).await?;
     let mut answer = serve_timed(broker, &call).await?;
     if let Some(mut held) = held {
         held.shrink_to(held.bytes().min(answer.memory));
@@ -99,8 +95,7 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
         Err(answer) if changes_nothing(call.api_key) => {
             let bytes = answer.memory;
             drop(answer);
-            let mut held = broker.core.accounts().nothing(memory_of(bytes));
-            wait_for_memory(broker, &call.client, &mut held, bytes).await;
+            let mut held = reserve(broker, &call, memory_of(bytes), bytes).await?;
             let answer = serve_timed(broker, &call).await?;
             held.shrink_to(held.bytes().min(answer.memory));
             Answer { held: Some(held), ..answer }
@@ -117,35 +112,35 @@ async fn serve_timed(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp>
     poll_fn(|cx| call.timed(|| work.as_mut().poll(cx))).await
 }
 
+async fn reserve(broker: &Broker, call: &Call, class: Memory, bytes: usize) -> Result<Reservation, HangUp> {
+    wait_for_memory(broker, &call.client, broker.core.accounts().nothing(class), bytes).await
+}
+
 /// Memory for what a request that is not small is unpacked into, and for its answer: of those that take the most there
 /// is one at a time.
-async fn room_to_unpack(broker: &Broker, call: &Call) -> Option<Reservation> {
+async fn room_to_unpack(broker: &Broker, call: &Call) -> Result<Option<Reservation>, HangUp> {
     if call.size() <= if call.api.waits_unpacked() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST } {
-        return None;
+        return Ok(None);
     }
-    let accounts = broker.core.accounts();
-    let bytes = (call.size() * limits::UNPACKED_FACTOR).min(accounts.limit(Memory::Answers));
-    let mut held = accounts.nothing(Memory::Answers);
-    wait_for_memory(broker, &call.client, &mut held, bytes).await;
-    Some(held)
+    let bytes = (call.size() * limits::UNPACKED_FACTOR).min(broker.core.accounts().limit(Memory::Answers));
+    reserve(broker, call, Memory::Answers, bytes).await.map(Some)
 }
 
 /// As above for Produce, Fetch and group requests, but only if they name very many things. The memory is of a class of its own,
 /// so that they wait for each other and never for answers that a client leaves unread.
-async fn room_for_many(broker: &Broker, call: &Call) {
+async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     if call.names_many() {
-        let accounts = broker.core.accounts();
-        let bytes = (call.size() * limits::UNPACKED_FACTOR).min(accounts.limit(Memory::Replies));
-        let mut held = accounts.nothing(Memory::Replies);
-        wait_for_memory(broker, &call.client, &mut held, bytes).await;
+        let bytes = (call.size() * limits::UNPACKED_FACTOR).min(broker.core.accounts().limit(Memory::Replies));
+        let held = reserve(broker, call, Memory::Replies, bytes).await?;
         call.unpacked.borrow_mut().push(held);
     }
+    Ok(())
 }
 
 /// Memory for what the answer to a fetch says besides its records, if that may be much; gives whether it may. Such an answer can lie
 /// behind others that are not read, and a request of a few bytes has one for all of its session. As everywhere, the memory of answers is
 /// taken before that of [`room_for_many`]: else each could wait for the other.
-async fn room_for_frame(broker: &Broker, call: &Call) -> bool {
+async fn room_for_frame(broker: &Broker, call: &Call) -> Result<bool, HangUp> {
     let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
     let bytes = match call.api_key {
         ApiKey::Fetch => of_request + handlers::fetch::session_bytes(broker, call),
@@ -154,12 +149,11 @@ async fn room_for_frame(broker: &Broker, call: &Call) -> bool {
     };
     let is_much = memory_of(bytes) == Memory::Answers;
     if is_much {
-        let accounts = broker.core.accounts();
-        let mut held = accounts.nothing(Memory::Answers);
-        wait_for_memory(broker, &call.client, &mut held, bytes.min(accounts.limit(Memory::Answers) / 2)).await;
+        let bytes = bytes.min(broker.core.accounts().limit(Memory::Answers) / 2);
+        let held = reserve(broker, call, Memory::Answers, bytes).await?;
         call.unpacked.borrow_mut().push(held);
     }
-    is_much
+    Ok(is_much)
 }
 
 /// Whether a request can be served twice.
@@ -281,36 +275,39 @@ fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
     let (sender, receiver) = local::oneshot();
     let of_task = broker.clone();
     broker.io().spawn(Class::Foreground, async move {
-        // It waits for other members, whose requests must find memory too.
-        let waits_for_members = matches!(call.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
-        if waits_for_members && !call.may_wait(of_task.core.accounts(), 0) {
-            tracing::debug!("a request of a group waits with memory of requests");
-        }
-        let has_large_frame = room_for_frame(&of_task, &call).await;
-        room_for_many(&of_task, &call).await;
-        let mut served = pin!(serve_timed(&of_task, &call));
-        let answer = match waits_for_members {
-            true => match future::poll_once(&mut served).await {
-                Some(answer) => answer,
-                // The group has heard of it, and keeps its member until the session's end.
-                None => {
-                    call.unpacked.take();
-                    call.client.unless_it_leaves(served).await.unwrap_or_else(|| Ok(Answer::hang_up()))
-                }
-            },
-            false => served.await,
-        };
-        let mut answer = answer.unwrap_or_else(|refusal| {
+        let answer = serve_beside(&of_task, &call).await.unwrap_or_else(|refusal| {
             tracing::debug!(%refusal, "a request is refused");
             Answer::hang_up()
         });
-        if let Some(held) =
-            answer.held.as_mut().filter(|_| has_large_frame && memory_of(answer.memory) == Memory::Answers)
-        {
-            held.hold(answer.memory);
-        }
         call.count(&answer);
         sender.send(answer);
     });
     Pending::Task(receiver)
+}
+
+async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+    // It waits for other members, whose requests must find memory too.
+    let waits_for_members = matches!(call.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
+    if waits_for_members && !call.may_wait(broker.core.accounts(), 0) {
+        tracing::debug!("a request of a group waits with memory of requests");
+    }
+    let has_large_frame = room_for_frame(broker, call).await?;
+    room_for_many(broker, call).await?;
+    let mut served = pin!(serve_timed(broker, call));
+    let mut answer = match waits_for_members {
+        true => match future::poll_once(&mut served).await {
+            Some(answer) => answer,
+            // The group has heard of it, and keeps its member until the session's end.
+            None => {
+                call.unpacked.take();
+                call.client.unless_it_leaves(served).await.unwrap_or(Err(HangUp::Gone))
+            }
+        },
+        false => served.await,
+    }?;
+    if let Some(held) = answer.held.as_mut().filter(|_| has_large_frame && memory_of(answer.memory) == Memory::Answers)
+    {
+        held.hold(answer.memory);
+    }
+    Ok(until_written(broker, answer))
 }

@@ -36,10 +36,10 @@ pub const WAIT_FOR_SESSION: Duration = Duration::from_secs(1);
 pub const SMALL_ANSWER: usize = 64 << 10;
 
 /// How long a peer may leave a piece of an answer unread, after all that its machine buffers, while others wait for the
-/// memory of small answers.
-pub const SMALL_ANSWER_STALL: Duration = Duration::from_millis(500);
+/// memory of requests or of small answers.
+pub const ANSWER_STALL: Duration = Duration::from_millis(500);
 
-/// The same for who is no consumer, while others wait for the memory of large answers.
+/// The same for who was never given a record, while others wait for the memory of large answers.
 pub const DESCRIPTION_STALL: Duration = Duration::from_secs(2);
 
 /// After so long a request that waits for news is answered when there is no memory to wait with.
@@ -98,6 +98,15 @@ pub const TOLD_AT_ONCE: usize = 4;
 
 /// Things that a request may name without asking for memory first, each some hundred bytes when it is read.
 pub const THINGS_NAMED: usize = 4_000;
+
+/// So many things a request may name on a node with so much memory. Each takes up to 500 bytes when it is read and answered, and all of
+/// them an eighth of that memory. It is four times the partitions that the node can have.
+pub fn request_elements(memory_bytes: u64) -> usize {
+    (memory_bytes.max(engine::limits::LEAST_MEMORY_PER_CORE) / 4096) as usize
+}
+
+/// An answer that waits for its memory is in no account up to this size.
+pub const TINY_ANSWER: usize = 4 << 10;
 
 /// A request larger than this waits for memory with its like only: who announces many large requests and never
 /// sends them must not hold up the others. Above any request with a batch of the default size.

@@ -8,41 +8,68 @@ use engine::accounts::{Class, Reservation};
 use futures_lite::future;
 
 use crate::broker::Broker;
-use crate::call::{Answer, reserve_now};
+use crate::call::{Answer, HangUp, reserve_now};
 use crate::client::{Client, Presence};
 use crate::limits;
 
-/// Waits for memory for `more` bytes of an answer, as long as somebody waits for that. Those who do not read small answers
-/// make room.
-pub async fn wait_for_memory(broker: &Broker, client: &Client, held: &mut Reservation, more: usize) {
+/// `held` with memory for `more` bytes of an answer. Those who do not read theirs make room.
+///
+/// # Errors
+/// If the client is gone before.
+pub async fn wait_for_memory(
+    broker: &Broker,
+    client: &Client,
+    mut held: Reservation,
+    more: usize,
+) -> Result<Reservation, HangUp> {
     let class = held.class();
-    let mut grown = pin!(async {
-        held.grow_in_turn(more).await;
-        true
-    });
-    let patience = async || {
-        future::or(broker.io().sleep(limits::MEMORY_PATIENCE), client.gone()).await;
-        false
-    };
-    while !future::or(grown.as_mut(), patience()).await && client.presence() != Presence::Gone {
-        match class {
-            Class::AnswersSmall => broker.wants_room.ring(),
-            Class::Answers if client.starves_since.get().is_none() => client.starves_since.set(Some(broker.io().now())),
-            _ => {}
+    {
+        let mut grown = pin!(async {
+            held.grow_in_turn(more).await;
+            true
+        });
+        let patience = async || {
+            future::or(broker.io().sleep(limits::MEMORY_PATIENCE), client.gone()).await;
+            false
+        };
+        while !future::or(grown.as_mut(), patience()).await {
+            if client.presence() == Presence::Gone {
+                return Err(HangUp::Gone);
+            }
+            broker.wants_room.ring();
+            if class == Class::Answers && client.starves_since.get().is_none() {
+                client.starves_since.set(Some(broker.io().now()));
+            }
         }
     }
     client.starves_since.set(None);
+    Ok(held)
 }
 
-/// The answer with memory for all of it.
+/// The answer with memory for all of it, or none if the client is gone before.
 pub async fn with_memory(broker: &Broker, client: &Client, answer: Answer) -> Answer {
     match reserve_now(broker.core.accounts(), answer) {
         Ok(answer) => answer,
         Err(mut answer) => {
-            let mut held = answer.held.take().expect("it has a reservation");
+            let held = answer.held.take().expect("it has a reservation");
             let more = answer.memory - held.bytes();
-            wait_for_memory(broker, client, &mut held, more).await;
-            Answer { held: Some(held), ..answer }
+            let held = wait_for_memory(broker, client, held, more).await;
+            held.map_or_else(|_| Answer::hang_up(), |held| Answer { held: Some(held), meanwhile: None, ..answer })
         }
     }
+}
+
+/// An answer that was made before anybody knew its size, as it may lie until it is written. If too many do, it goes with its connection:
+/// a request of a few bytes has an assignment of a megabyte, as often as it is sent.
+pub fn until_written(broker: &Broker, answer: Answer) -> Answer {
+    let missing = answer.memory.saturating_sub(answer.held.as_ref().map_or(0, Reservation::bytes));
+    if missing <= limits::TINY_ANSWER {
+        return answer;
+    }
+    let meanwhile = broker.core.accounts().try_reserve(Class::AnswersWaiting, missing);
+    if meanwhile.is_none() {
+        broker.io().stats().refusals.unanswerable.add(1);
+        return Answer::hang_up();
+    }
+    Answer { meanwhile, ..answer }
 }

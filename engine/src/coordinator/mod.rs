@@ -325,6 +325,17 @@ pub enum Reply {
     Refused(ErrorCode),
 }
 
+impl Reply {
+    /// How much it has of subscriptions and assignments, which members may make a megabyte each.
+    pub(crate) fn bytes_of_members(&self) -> usize {
+        match self {
+            Reply::Group(GroupReply::Join(joined)) => joined.members.iter().map(|member| member.metadata.len()).sum(),
+            Reply::Group(GroupReply::Sync(synced)) => synced.assignment.len(),
+            _ => 0,
+        }
+    }
+}
+
 impl From<GroupReply> for Reply {
     fn from(reply: GroupReply) -> Reply {
         Reply::Group(reply)

@@ -71,6 +71,8 @@ pub struct Wanted {
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opening {
+    /// Who asks. For anybody but who has opened it a session is not there: it would show the names of its topics.
+    pub principal: Rc<str>,
     /// The session, or [`NO_SESSION`].
     pub session_id: i32,
     /// The epoch.
@@ -91,10 +93,10 @@ pub struct Fetch {
     kind: Kind,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Kind {
     Sessionless,
-    Full { by_id: bool },
+    Full { principal: Rc<str>, by_id: bool },
     Incremental { session_id: i32 },
 }
 
@@ -134,6 +136,7 @@ pub struct FetchSessions {
 struct Session {
     /// Memory for its partitions.
     held: Reservation,
+    principal: Rc<str>,
     by_id: bool,
     next_epoch: i32,
     created: Instant,
@@ -174,14 +177,21 @@ impl FetchSessions {
     /// What the whole request is answered with: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
     /// FETCH_SESSION_TOPIC_ID_ERROR.
     pub fn begin(&mut self, now: Instant, opening: Opening) -> Result<Fetch, ErrorCode> {
+        let id = opening.session_id;
+        let own = self.sessions.get_mut(&id).filter(|session| session.principal == opening.principal);
         if opening.epoch == FIRST_EPOCH || opening.epoch == LAST_EPOCH {
-            self.sessions.remove(&opening.session_id);
+            if own.is_some() {
+                self.sessions.remove(&id);
+            }
             let full = opening.epoch == FIRST_EPOCH;
-            let kind = if full { Kind::Full { by_id: opening.by_id } } else { Kind::Sessionless };
+            let kind = if full {
+                Kind::Full { principal: opening.principal, by_id: opening.by_id }
+            } else {
+                Kind::Sessionless
+            };
             return Ok(Fetch { wanted: opening.wanted, kind });
         }
-        let id = opening.session_id;
-        let session = self.sessions.get_mut(&id).ok_or(ErrorCode::FetchSessionIdNotFound)?;
+        let session = own.ok_or(ErrorCode::FetchSessionIdNotFound)?;
         if session.next_epoch != opening.epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
         }
@@ -213,8 +223,8 @@ impl FetchSessions {
         assert_eq!(fetch.wanted.len(), shown.len(), "each partition of a fetch shows something");
         match fetch.kind {
             Kind::Sessionless => Answer { session_id: NO_SESSION, included: vec![true; shown.len()] },
-            Kind::Full { by_id } => {
-                let session_id = self.open(now, by_id, fetch, shown, random);
+            Kind::Full { ref principal, by_id } => {
+                let session_id = self.open(now, principal, by_id, fetch, shown, random);
                 Answer { session_id, included: vec![true; shown.len()] }
             }
             Kind::Incremental { session_id } => {
@@ -227,13 +237,21 @@ impl FetchSessions {
         }
     }
 
-    fn open(&mut self, now: Instant, by_id: bool, fetch: &Fetch, shown: &[Shown], random: impl FnMut() -> u64) -> i32 {
+    fn open(
+        &mut self,
+        now: Instant,
+        principal: &Rc<str>,
+        by_id: bool,
+        fetch: &Fetch,
+        shown: &[Shown],
+        random: impl FnMut() -> u64,
+    ) -> i32 {
         if fetch.wanted.is_empty() || !self.make_room(now, fetch.wanted.len()) {
             return NO_SESSION;
         }
         let bytes = fetch.wanted.iter().map(|(key, _)| key.bytes()).sum();
         let Some(held) = self.reserve(now, bytes) else { return NO_SESSION };
-        let mut session = Session::new(now, by_id, held);
+        let mut session = Session::new(now, principal.clone(), by_id, held);
         for ((key, wanted), shown) in fetch.wanted.iter().zip(shown) {
             session.add(key.clone(), Cached::told(*wanted, shown));
         }
@@ -285,10 +303,11 @@ impl FetchSessions {
 }
 
 impl Session {
-    fn new(now: Instant, by_id: bool, held: Reservation) -> Session {
+    fn new(now: Instant, principal: Rc<str>, by_id: bool, held: Reservation) -> Session {
         let (turns, places) = (BTreeMap::new(), BTreeMap::new());
         Session {
             held,
+            principal,
             by_id,
             next_epoch: next_epoch(FIRST_EPOCH),
             created: now,

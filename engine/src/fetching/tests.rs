@@ -30,7 +30,14 @@ impl Client {
         let words: Vec<&str> = request.split_whitespace().collect();
         let now = Instant(words[1].parse::<u64>().expect("seconds") * 1_000_000_000);
         let (session_id, epoch) = (words[3].parse().expect("an id"), words[4].parse().expect("an epoch"));
-        let mut opening = Opening { session_id, epoch, by_id: self.by_id, wanted: vec![], forgotten: vec![] };
+        let mut opening = Opening {
+            principal: "User:a".into(),
+            session_id,
+            epoch,
+            by_id: self.by_id,
+            wanted: vec![],
+            forgotten: vec![],
+        };
         for word in &words[5..] {
             if let Some(added) = word.strip_prefix('+') {
                 let (partition, offset) = added.split_once('@').expect("an offset");
@@ -173,8 +180,14 @@ fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
     let shown = Shown { error: ErrorCode::None, high_watermark: 0, log_start_offset: 0, bytes: 0, urgent: false };
     let mut drawn = 0;
     let mut open = |sessions: &mut FetchSessions, now, partitions| {
-        let opening =
-            Opening { session_id: 0, epoch: 0, by_id: true, wanted: wanted(0..partitions), forgotten: vec![] };
+        let opening = Opening {
+            principal: "User:a".into(),
+            session_id: 0,
+            epoch: 0,
+            by_id: true,
+            wanted: wanted(0..partitions),
+            forgotten: vec![],
+        };
         let fetch = sessions.begin(now, opening).expect("a full request is always taken");
         let shown = vec![shown; partitions];
         let draw = || {
@@ -191,13 +204,32 @@ fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
     // The first grows to what is left, and is ended by more than that.
     let mut grow = |epoch, partitions: std::ops::Range<usize>| {
         let wanted = wanted(partitions);
-        sessions.begin(at(61), Opening { session_id: first, epoch, by_id: true, wanted, forgotten: vec![] }).err()
+        sessions
+            .begin(
+                at(61),
+                Opening {
+                    principal: "User:a".into(),
+                    session_id: first,
+                    epoch,
+                    by_id: true,
+                    wanted,
+                    forgotten: vec![],
+                },
+            )
+            .err()
     };
     assert_eq!(grow(1, most / 2..3 * most / 4), None);
     assert_eq!(grow(2, most..most + most / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
     assert!(accounts.used(Class::FetchSessions) <= most / 4 * FETCH_SESSION_PARTITION_BYTES);
     assert_ne!(open(&mut sessions, at(181), most), NO_SESSION, "the second was idle");
-    let gone = Opening { session_id: second, epoch: 1, by_id: true, wanted: vec![], forgotten: vec![] };
+    let gone = Opening {
+        principal: "User:a".into(),
+        session_id: second,
+        epoch: 1,
+        by_id: true,
+        wanted: vec![],
+        forgotten: vec![],
+    };
     assert_eq!(sessions.begin(at(182), gone).err(), Some(ErrorCode::FetchSessionIdNotFound));
     drop(sessions);
     assert_eq!(accounts.used(Class::FetchSessions), 0);

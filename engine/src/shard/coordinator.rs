@@ -39,6 +39,8 @@ use admission::{Aside, LookUps};
 
 /// Inputs that are taken before deadlines are looked at again.
 const INPUTS_AT_ONCE: usize = 64;
+/// The same in bytes of what members have brought. Its copies are in no account before those who have asked have had their turn.
+const COPIED_AT_ONCE: usize = 1 << 20;
 /// How long a request waits for room in the journal before it is refused, and what is decided before its machine is thrown
 /// away.
 const ROOM_WAIT: Duration = Duration::from_secs(5);
@@ -77,6 +79,8 @@ pub(super) struct Coordinators {
     is_starved: Cell<bool>,
     /// When deadlines were to be looked at next, in milliseconds.
     looks_at: Cell<u64>,
+    /// See [`COPIED_AT_ONCE`].
+    copied: Cell<usize>,
     /// Deadlines wait until then, in milliseconds: without room they come to nothing, and after a pause there is news first.
     tick_at: Cell<u64>,
 }
@@ -378,7 +382,11 @@ impl Shard {
             for _ in 0..INPUTS_AT_ONCE {
                 let Some(input) = self.coordinators.inputs.borrow_mut().pop_front() else { break };
                 self.take_input(input).await;
+                if self.coordinators.copied.get() >= COPIED_AT_ONCE {
+                    break;
+                }
             }
+            self.coordinators.copied.set(0);
             self.tick_overdue().await;
             if !self.coordinators.inputs.borrow().is_empty() {
                 self.io.yield_now().await;
@@ -616,6 +624,7 @@ impl Shard {
         for (ticket, reply) in step.replies {
             let to = seat.tickets.remove(&ticket).expect("a ticket is answered once");
             let end = if planted!(CoordinatorAnswersEarly) { committed_end } else { end };
+            self.coordinators.copied.update(|bytes| bytes + reply.bytes_of_members());
             seat.leaving.push_back((end, Leaving::Answer(to, reply)));
         }
         seat.leaving.extend(step.markers.into_iter().map(|markers| (end, Leaving::Markers(markers))));

@@ -56,7 +56,7 @@ const NAMES_LEADERS: i16 = 16;
 pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: FetchRequest<'_> = call.decode()?;
     let now = broker.io().now();
-    let begun = broker.fetch_sessions.borrow_mut().begin(now, opening(&request, call.version));
+    let begun = broker.fetch_sessions.borrow_mut().begin(now, opening(&request, call));
     let fetch = match begun {
         Ok(fetch) => fetch,
         Err(error) => return call.answer(&FetchResponse { error_code: error.code(), ..Default::default() }),
@@ -73,6 +73,7 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     if !may_show {
         gathering.let_go();
     }
+    call.client.is_consumer.update(|is| is || gathering.bytes() > 0);
 
     let shown: Vec<Shown> = gathering.parts.iter().map(Part::shown).collect();
     let told = broker.fetch_sessions.borrow_mut().finish(broker.io().now(), &fetch, &shown, || session_id(broker));
@@ -122,8 +123,8 @@ fn session_id(broker: &Broker) -> u64 {
     broker.io().random_u64() % draws * shards + broker.io().core() as u64
 }
 
-fn opening(request: &FetchRequest<'_>, version: i16) -> Opening {
-    let by_id = version >= BY_ID;
+fn opening(request: &FetchRequest<'_>, call: &Call) -> Opening {
+    let by_id = call.version >= BY_ID;
     let key = |name: &str, id: Uuid| if by_id { TopicKey::Id(id) } else { TopicKey::Name(name.into()) };
     let mut wanted = Vec::new();
     for topic in &request.topics {
@@ -148,7 +149,14 @@ fn opening(request: &FetchRequest<'_>, version: i16) -> Opening {
     // A session would repeat a name that no topic can have in each answer.
     let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
     let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
-    Opening { session_id: request.session_id, epoch, by_id, wanted, forgotten }
+    Opening {
+        principal: call.client.principal().clone(),
+        session_id: request.session_id,
+        epoch,
+        by_id,
+        wanted,
+        forgotten,
+    }
 }
 
 /// One partition of a fetch.

@@ -121,6 +121,7 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         close(broker, &session);
     }
     let bytes = gathering.bytes();
+    call.client.is_consumer.update(|is| is || bytes > 0);
     if call.quotas.are_set() {
         call.throttle(call.quotas.record(&call.client, call.client_id(), Kind::Fetch, bytes as f64));
     }

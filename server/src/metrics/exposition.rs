@@ -355,6 +355,7 @@ fn class_name(class: Class) -> &'static str {
         Class::TailCache => "tail_cache",
         Class::Partitions => "partitions",
         Class::Compaction => "compaction",
+        Class::AnswersWaiting => "answers_waiting",
         Class::OpenSegments => "open_segments",
         Class::Connections => "connections",
         Class::Producers => "producers",

@@ -11,7 +11,7 @@ use super::types::{Blob, Records, Str, Uuid};
 
 /// The most array elements, of all arrays together, that one message may hold. A frame of 100 MiB
 /// of nothing but tiny elements would otherwise grow some tenfold when decoded.
-pub(crate) const MAX_ELEMENTS: usize = 1 << 20;
+pub const MAX_ELEMENTS: usize = 1 << 20;
 
 /// The longest string Kafka reads or writes, in bytes (`MessageDataGenerator`: 0x7fff).
 pub const MAX_STRING_BYTES: usize = i16::MAX as usize;

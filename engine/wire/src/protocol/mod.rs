@@ -56,7 +56,7 @@ pub mod types;
 pub mod value;
 
 pub use api::ApiKey;
-pub use decoder::{DecodeError, Decoder};
+pub use decoder::{DecodeError, Decoder, MAX_ELEMENTS};
 pub use encoder::{EncodeError, Encoder};
 pub use error::ErrorCode;
 pub use frame::{FrameError, next_frame};

@@ -4,31 +4,33 @@
 //! starts it; the writer waits for the oldest answer and writes all that are ready. The invariants: answers
 //! leave in the order of their requests; consecutive Produce requests overlap, and so do consecutive Fetches,
 //! every other request starts when all before it are answered; a request's memory is reserved as its bytes arrive
-//! and given back with its answer, and who sends slowly makes room when others wait for it. What a request means is
-//! for [`crate::dispatch`].
+//! and given back with its answer. What a request means is for [`crate::dispatch`].
+
+mod reader;
+mod room;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use engine::accounts::{self, Reservation};
 use engine::io::local::Bell;
-use engine::io::{BYTES_COPIED_PER_COST, Class, Instant, Pace, Stream};
+use engine::io::{Class, Instant, Stream};
 use engine::node::Accepted;
-use engine::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
+use engine::protocol::frame::FrameError;
 use futures_lite::future;
 
-use crate::apis::Api;
 use crate::authentication::{self, Authenticator};
 use crate::broker::{Broker, connection_bytes};
 use crate::call::{Answer, Call, HangUp, Overlap, copy_out, reserve_now};
 use crate::client::{Client, Presence};
 use crate::dispatch::{self, Pending};
 use crate::memory::with_memory;
-use crate::{allocator, handlers, limits, listener};
+use crate::{handlers, limits, listener};
+use reader::{Body, Reader};
+pub use room::{janitor, make_room};
 
 /// A connection's state, shared by its reader, its writer and its requests.
 pub struct Connection {
@@ -54,54 +56,10 @@ pub struct Connection {
     parked: Cell<Option<(usize, Instant)>>,
     /// The bytes of the request that has started last.
     last_started: Cell<usize>,
-    /// Whether it has ever asked for records.
-    has_fetched: Cell<bool>,
     /// Whether it must make room for others.
     is_cut: Cell<bool>,
     /// Until when no request is taken from the client, for it has used too much.
     muted_until: Cell<Instant>,
-}
-
-/// A request of which only a part has arrived.
-#[derive(Debug, Clone, Copy)]
-struct Body {
-    size: usize,
-    arrived: usize,
-    /// Memory that it holds.
-    held: usize,
-    /// How long its client was waited for.
-    reading: Duration,
-    /// Since when it is, if it is.
-    reading_since: Option<Instant>,
-}
-
-impl Body {
-    fn class(&self) -> accounts::Class {
-        class_of(self.size)
-    }
-
-    fn reading(&self, now: Instant) -> Duration {
-        self.reading + self.reading_since.map_or(Duration::ZERO, |since| now.since(since))
-    }
-
-    /// Bytes a second.
-    fn rate(&self, now: Instant) -> u64 {
-        let us = self.reading(now).as_micros().max(1) as u64;
-        self.arrived as u64 * 1_000_000 / us
-    }
-
-    /// Whether it will hold its memory for long.
-    fn is_slow(&self, now: Instant) -> bool {
-        let rate = self.rate(now);
-        let missing = self.size.saturating_sub(self.arrived) as u64;
-        let comes_slowly = rate < limits::SLOW_RATE && missing > rate;
-        self.is_stalled(now) || self.reading(now) >= limits::MEMORY_PATIENCE && comes_slowly
-    }
-
-    /// Whether nothing comes any more, however fast it came before.
-    fn is_stalled(&self, now: Instant) -> bool {
-        self.reading_since.is_some_and(|since| now.since(since) >= limits::STALLED_AFTER)
-    }
 }
 
 /// The requests under way, oldest first.
@@ -188,7 +146,6 @@ impl Connection {
             has_own_memory: Cell::default(),
             body: Cell::new(None),
             parked: Cell::new(None),
-            has_fetched: Cell::new(false),
             last_started: Cell::new(0),
             is_cut: Cell::new(false),
             muted_until: Cell::default(),
@@ -198,7 +155,7 @@ impl Connection {
     fn report(&self, end: &End) {
         self.count(end);
         match end {
-            End::Closed => tracing::trace!(peer = %self.client.peer, "connection closed"),
+            End::Closed | End::Refused(HangUp::Gone) => tracing::trace!(peer = %self.client.peer, "connection closed"),
             End::Refused(refusal) => self.complain(&refusal.to_string()),
             End::Frame(error) => self.complain(&error.to_string()),
         }
@@ -207,8 +164,8 @@ impl Connection {
     fn count(&self, end: &End) {
         let refusals = &self.broker.io().stats().refusals;
         match end {
-            End::Closed | End::Refused(HangUp::Unauthenticated(_)) => {}
-            End::Frame(_) => refusals.size.add(1),
+            End::Closed | End::Refused(HangUp::Unauthenticated(_) | HangUp::Gone) => {}
+            End::Frame(_) | End::Refused(HangUp::NamesTooMany(_)) => refusals.size.add(1),
             End::Refused(HangUp::Malformed(_)) => refusals.malformed.add(1),
             End::Refused(HangUp::NotServed { .. }) => refusals.not_served.add(1),
             End::Refused(HangUp::Answer(_) | HangUp::Stopping) => refusals.unanswerable.add(1),
@@ -223,15 +180,7 @@ impl Connection {
     }
 
     async fn read_requests(self: &Rc<Self>, mut authenticator: Option<Box<Authenticator>>) -> End {
-        let mut reader = Reader {
-            connection: self,
-            buffer: BytesMut::new(),
-            size: *limits::READ_BYTES.start(),
-            was_filled: false,
-            held: None,
-            began: Instant::default(),
-            is_of_stranger: false,
-        };
+        let mut reader = Reader::new(self);
         loop {
             self.unmuted().await;
             let sasl =
@@ -261,9 +210,10 @@ impl Connection {
                 Pending::Answered(Some(Box::pin(authenticator.raw_token(broker, &self.client, &frame)).await))
             }
             authenticator => {
-                let call = Call::open(frame, held, self.client.clone(), broker.quotas.clone()).map_err(End::Refused)?;
+                let (client, quotas) = (self.client.clone(), broker.quotas.clone());
+                let call =
+                    Call::open(frame, held, client, quotas, broker.limits.request_elements).map_err(End::Refused)?;
                 self.admit(call.overlap(), bytes).await?;
-                self.has_fetched.update(|has| has || matches!(call.api, Api::Fetch | Api::ShareFetch));
                 self.unmuted().await;
                 match authenticator.filter(|authenticator| !authenticator.lets_pass(&call, broker.io().now())) {
                     Some(authenticator) => Box::pin(authenticator.answer(broker, &call))
@@ -320,38 +270,6 @@ impl Connection {
         self.parked.set(None);
         self.last_started.set(bytes);
         admitted
-    }
-
-    /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news; or for the memory
-    /// of answers, if any of these `is_unread`.
-    fn parked_bytes(&self, class: accounts::Class, is_unread: bool, now: Instant) -> Option<usize> {
-        let waits_for_disk = self.window.borrow().overlap == Overlap::Produce;
-        let starving =
-            self.client.starves_since.get().filter(|_| is_unread).map(|since| (self.last_started.get(), since));
-        let (bytes, since) = self.parked.get().or(starving).filter(|(bytes, _)| class_of(*bytes) == class)?;
-        (!waits_for_disk && now.since(since) >= limits::MEMORY_PATIENCE).then_some(bytes)
-    }
-
-    /// Memory that requests of this class keep behind an answer that is left unread.
-    fn unread_bytes(&self, class: accounts::Class, now: Instant) -> Option<usize> {
-        let window = self.window.borrow();
-        let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
-        Some(sizes.filter(|bytes| class_of(*bytes) == class).sum()).filter(|bytes| *bytes > 0 && self.is_unread(now))
-    }
-
-    /// Whether its client has taken nothing of an answer for a while.
-    fn is_unread(&self, now: Instant) -> bool {
-        self.writing_since.get().is_some_and(|since| now.since(since) >= limits::SMALL_ANSWER_STALL)
-    }
-
-    /// Looks whether the client is gone while a request waits for long: what it sent after that is not read meanwhile,
-    /// and so neither is its end.
-    fn look_for_end(&self, now: Instant) {
-        let waits = self.window.borrow().unanswered > 0 || now < self.muted_until.get();
-        let is_quiet = now.since(self.active.get()) >= limits::JANITOR_INTERVAL;
-        if waits && is_quiet && self.client.presence() == Presence::Here && self.stream.peer_has_ended() {
-            self.client.go(Presence::Leaving);
-        }
     }
 
     /// Is over, and false, when others wait for memory for long, or the connection changes.
@@ -422,18 +340,6 @@ impl Connection {
         }
     }
 
-    /// Whether its answers wait in memory that others share, and have for a while.
-    fn keeps_shared_memory(&self, now: Instant) -> bool {
-        let since = self.writing_since.get();
-        since.is_some_and(|since| now.since(since) >= limits::SHARED_ANSWER_STALL)
-    }
-
-    /// Whether it has left an answer unread for a while, and is no consumer, which may do that between two polls.
-    fn leaves_description_unread(&self, now: Instant) -> bool {
-        let since = self.writing_since.get().filter(|_| !self.is_cut.get() && !self.has_fetched.get());
-        since.is_some_and(|since| now.since(since) >= limits::DESCRIPTION_STALL)
-    }
-
     /// Gives answers that wait after the piece being written memory of their own; gives the bytes copied.
     fn copy_out(&self) -> usize {
         let mut copied = 0;
@@ -442,24 +348,6 @@ impl Connection {
         }
         let mut window = self.window.borrow_mut();
         copied + window.queue.iter_mut().map(|started| started.pending.copy_out()).sum::<usize>()
-    }
-
-    /// Whether the connection has outstayed its welcome.
-    fn is_overdue(&self, now: Instant) -> bool {
-        let quiet = now.since(self.active.get());
-        let waits = self.window.borrow().unanswered > 0 || now < self.muted_until.get();
-        let stalled = self.writing_since.get().is_some_and(|since| now.since(since) > limits::WRITE_STALL);
-        let in_body = self.body.get().is_some_and(|body| body.reading_since.is_some());
-        stalled || in_body && quiet > limits::BODY_STALL || !waits && quiet > self.broker.limits.idle
-    }
-
-    /// Ends the connection, for others need its memory.
-    fn cut(&self) {
-        self.broker.io().stats().refusals.slow.add(1);
-        self.is_cut.set(true);
-        self.client.go(Presence::Gone);
-        self.stream.shutdown();
-        self.changed.ring();
     }
 }
 
@@ -476,175 +364,6 @@ impl Window {
         overlap == self.overlap
             && self.unanswered < most
             && self.unanswered_bytes + bytes <= limits::REQUEST_BYTES_IN_FLIGHT
-    }
-}
-
-/// Cuts the stream into frames.
-struct Reader<'a> {
-    connection: &'a Rc<Connection>,
-    buffer: BytesMut,
-    /// How much to read at a time; follows the traffic.
-    size: usize,
-    /// Whether the last read was filled, so that there is probably more.
-    was_filled: bool,
-    /// Memory reserved for the frame that has begun.
-    held: Option<Reservation>,
-    /// When its first bytes came.
-    began: Instant,
-    /// Whether its seat in the lobby stands for its memory: a stranger takes none of what known clients wait for.
-    is_of_stranger: bool,
-}
-
-impl Reader<'_> {
-    /// The next frame, of up to `max` bytes, with its memory.
-    async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), End> {
-        let connection = self.connection;
-        loop {
-            let Some(size) = announced_size(&self.buffer, max).map_err(End::Frame)? else {
-                self.fill(None).await?;
-                continue;
-            };
-            let arrived = self.buffer.len() - PREFIX_BYTES;
-            if arrived >= size {
-                self.hold(size, size).await?;
-                let last = connection.active.get();
-                let first = if connection.body.get().is_some() { self.began } else { last };
-                connection.broker.io().stats().stages.receive.record(last.since(first));
-                connection.body.set(None);
-                let frame = next_frame(&mut self.buffer, max).map_err(End::Frame)?.expect("it has arrived");
-                let held = self.held.take().expect("its memory was reserved");
-                if self.buffer.is_empty() {
-                    // What is left of it would keep the whole from being freed, and its client may be muted for minutes.
-                    self.buffer = BytesMut::new();
-                }
-                return Ok((frame, held));
-            }
-            if connection.body.get().is_none() {
-                self.began = connection.active.get();
-                connection.body.set(Some(Body {
-                    size,
-                    arrived: 0,
-                    held: 0,
-                    reading: Duration::ZERO,
-                    reading_since: None,
-                }));
-            }
-            // What was promised comes first: who has it does not wait for more.
-            let mut reserved = self.held.as_ref().map_or(0, Reservation::bytes);
-            if reserved <= arrived {
-                reserved = size.min(arrived + self.piece(size));
-                self.hold(size, reserved).await?;
-            }
-            self.fill(Some(reserved - arrived)).await?;
-        }
-    }
-
-    /// How much memory to reserve ahead of what arrives.
-    fn piece(&self, size: usize) -> usize {
-        let broker = &self.connection.broker;
-        if planted!(ReservedByAnnouncement) {
-            return size;
-        }
-        if self.connection.body.get().is_some_and(|body| body.is_slow(broker.io().now())) {
-            return limits::PIECE_OF_SLOW;
-        }
-        let (accounts, class) = (broker.core.accounts(), class_of(size));
-        match accounts.left(class) > accounts.limit(class) / 2 {
-            true => limits::PIECE_WITH_ROOM,
-            false => limits::PIECE,
-        }
-    }
-
-    /// Reserves `bytes` in all for the frame that has begun, which is `size` bytes long. If there is no room, those who
-    /// are slow make it; a client that is not slow has its turn.
-    async fn hold(&mut self, size: usize, bytes: usize) -> Result<(), End> {
-        let connection = self.connection;
-        let (broker, class) = (&connection.broker, class_of(size));
-        let mut held = self.held.take().unwrap_or_else(|| broker.core.accounts().nothing(class));
-        if self.is_of_stranger {
-            self.held = Some(held);
-            return Ok(());
-        }
-        let more = bytes.saturating_sub(held.bytes());
-        let is_slow = connection.body.get().is_some_and(|body| body.is_slow(broker.io().now()));
-        {
-            let mut grown = pin!(async {
-                match is_slow {
-                    true => held.grow(more).await,
-                    false => held.grow_in_turn(more).await,
-                }
-                true
-            });
-            while !future::or(grown.as_mut(), connection.waited()).await {
-                // Others may wait for the place of a client that has hung up within its request.
-                let arrived = || self.buffer.len() + connection.stream.unread_bytes();
-                let is_left = connection.stream.peer_has_ended() && arrived() < PREFIX_BYTES + size;
-                if is_left || connection.is_cut.get() || connection.window.borrow().writer_gone {
-                    return Err(End::Closed);
-                }
-                if !planted!(ReservedByAnnouncement) {
-                    connection.all.cut_slow_bodies(broker, class);
-                }
-            }
-        }
-        connection.body.set(connection.body.get().map(|body| Body { held: held.bytes(), ..body }));
-        self.held = Some(held);
-        Ok(())
-    }
-
-    /// Reads what there is, of a frame that has begun its next `piece` at most: there is no more memory for it yet.
-    async fn fill(&mut self, piece: Option<usize>) -> Result<(), End> {
-        let connection = self.connection;
-        let io = connection.broker.io();
-        let mut size = self.size;
-        if self.buffer.is_empty() && !self.was_filled {
-            // Nothing may come for long.
-            size = size.min(limits::READ_BYTES_WHEN_QUIET);
-        }
-        let wanted = piece.unwrap_or_else(|| size.min(connection.all.read_ahead(&connection.broker)));
-        self.buffer.reserve(wanted);
-        let most = piece.unwrap_or(usize::MAX);
-        let room = (self.buffer.capacity() - self.buffer.len()).min(most);
-        let body = connection.body.get();
-        let since = io.now();
-        connection.body.set(body.map(|body| Body { reading_since: Some(since), ..body }));
-        let result;
-        (result, self.buffer) = connection.stream.read_up_to(std::mem::take(&mut self.buffer), most).await;
-        let now = io.now();
-        let reading = now.since(since);
-        let read = result.map_err(|_| End::Closed)?;
-        connection.body.set(body.map(|body| Body {
-            arrived: body.arrived + read,
-            reading: body.reading + reading,
-            ..body
-        }));
-        if read == 0 {
-            return Err(End::Closed);
-        }
-        connection.active.set(now);
-        self.adapt(read, room);
-        Ok(())
-    }
-
-    /// Reads twice as much next time if this read was filled, half as much if it came nearly empty.
-    fn adapt(&mut self, read: usize, room: usize) {
-        self.was_filled = read == room;
-        let size = match read {
-            _ if read == room => self.size * 2,
-            _ if read < self.size / 4 => self.size / 2,
-            _ => self.size,
-        };
-        self.size = size.clamp(*limits::READ_BYTES.start(), *limits::READ_BYTES.end());
-    }
-}
-
-/// Requests of one class wait for memory with their like only.
-fn class_of(size: usize) -> accounts::Class {
-    match size {
-        _ if planted!(ReservedByAnnouncement) => accounts::Class::Received,
-        _ if size <= limits::SMALL_REQUEST => accounts::Class::ReceivedSmall,
-        _ if size <= limits::LARGE_REQUEST => accounts::Class::Received,
-        _ => accounts::Class::ReceivedLarge,
     }
 }
 
@@ -704,7 +423,6 @@ pub struct Connections {
     complained: Cell<Option<Instant>>,
     /// When slow ones were last made to make room.
     cut_bodies_at: Cell<Option<Instant>>,
-    cut_readers_at: Cell<Option<Instant>>,
     unsaid: Cell<u64>,
 }
 
@@ -743,61 +461,6 @@ impl Connections {
         }
     }
 
-    /// Ends connections whose requests stand still, for others wait for their memory; and those whose requests arrive slowly, or
-    /// wait behind another one of theirs or its answer, the slowest first, as long as these hold more than half of the class. Where all are slow
-    /// because there are so many, the rest moves on with the other half.
-    fn cut_slow_bodies(&self, broker: &Broker, class: accounts::Class) {
-        let now = broker.io().now();
-        let recently = |last: Instant| now.since(last) < limits::MEMORY_PATIENCE;
-        if self.cut_bodies_at.get().is_some_and(recently) {
-            return;
-        }
-        self.cut_bodies_at.set(Some(now));
-        let is_unread = self.list().iter().any(|connection| connection.is_unread(now));
-        let is_candidate = |connection: &Rc<Connection>| {
-            let body = connection.body.get().filter(|body| body.class() == class && body.is_slow(now));
-            let slow = body.map(|body| (!body.is_stalled(now), body.rate(now), body.held));
-            let waiting =
-                || connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, is_unread, now));
-            let slow = slow.or_else(|| waiting().map(|bytes| (true, 0, bytes)));
-            slow.filter(|_| !connection.is_cut.get())
-        };
-        let mut slow: Vec<_> = self
-            .list()
-            .into_iter()
-            .filter_map(|connection| {
-                is_candidate(&connection).map(|(moves, rate, held)| (moves, rate, held, connection))
-            })
-            .collect();
-        slow.sort_by_key(|(moves, rate, ..)| (*moves, *rate));
-        let mut held_by_slow: usize = slow.iter().map(|(_, _, held, _)| held).sum();
-        for (moves, _, held, connection) in slow {
-            if moves && held_by_slow <= broker.core.accounts().limit(class) / 2 {
-                break;
-            }
-            held_by_slow -= held;
-            connection.complain("its request comes or starts slowly, and others wait for the memory");
-            connection.cut();
-        }
-    }
-
-    /// Ends connections that leave their answers unread, those that do so longest first, as long as anything is missing:
-    /// others wait for the memory of theirs.
-    fn cut_slow_readers(&self, broker: &Broker) {
-        let now = broker.io().now();
-        if self.cut_readers_at.get().is_some_and(|last| now.since(last) < limits::MEMORY_PATIENCE) {
-            return;
-        }
-        self.cut_readers_at.set(Some(now));
-        let mut stalled: Vec<_> = self.list();
-        stalled.retain(|connection| !connection.is_cut.get() && connection.is_unread(now));
-        stalled.sort_by_key(|connection| connection.writing_since.get());
-        for connection in stalled.iter().take(stalled.len().div_ceil(4)) {
-            connection.complain("its answers are not read, and others wait for the memory");
-            connection.cut();
-        }
-    }
-
     /// How many complaints went unsaid since the last one, if one may be said now.
     fn may_complain(&self, now: Instant) -> Option<u64> {
         let soon = self.complained.get().is_some_and(|last| now.since(last) < Duration::from_secs(1));
@@ -807,60 +470,6 @@ impl Connections {
         }
         self.complained.set(Some(now));
         Some(self.unsaid.take())
-    }
-}
-
-/// Classes that never hold more than they may, whatever clients do.
-const KEPT_STRICTLY: [accounts::Class; 7] = [
-    accounts::Class::ReceivedSmall,
-    accounts::Class::Received,
-    accounts::Class::ReceivedLarge,
-    accounts::Class::AnswersSmall,
-    accounts::Class::FetchSessions,
-    accounts::Class::ShareSessions,
-    accounts::Class::Waiters,
-];
-
-/// Cuts those who leave small answers unread whenever others wait for the memory, for ever.
-pub async fn make_room(broker: Rc<Broker>, all: Rc<Connections>) {
-    loop {
-        let seen = broker.wants_room.rings();
-        broker.wants_room.rung_since(seen).await;
-        all.cut_slow_readers(&broker);
-    }
-}
-
-/// Cuts connections that are idle or stalled, and takes shared memory from those that stall.
-pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
-    let pace = Pace::new(broker.io());
-    while !broker.is_stopping() {
-        broker.io().sleep(limits::JANITOR_INTERVAL).await;
-        allocator::give_back();
-        broker.audit.tick(broker.io().wall_clock_ms());
-        if broker.io().core() == 0 {
-            broker.config.security.audit.tick(broker.io().wall_clock_ms());
-        }
-        let now = broker.io().now();
-        let exceeded = broker.core.accounts().exceeded();
-        debug_assert!(
-            !exceeded.iter().any(|class| KEPT_STRICTLY.contains(class)),
-            "{exceeded:?} hold more than they may"
-        );
-        for connection in all.list() {
-            pace.spend(1).await;
-            connection.look_for_end(now);
-            if connection.is_overdue(now) {
-                tracing::debug!(peer = %connection.client.peer, "connection idle or stalled, closed");
-                connection.stream.shutdown();
-            } else if broker.core.accounts().is_short(accounts::Class::Answers)
-                && connection.leaves_description_unread(now)
-            {
-                connection.complain("its answers are not read, and others wait for the memory");
-                connection.cut();
-            } else if connection.keeps_shared_memory(now) {
-                pace.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
-            }
-        }
     }
 }
 

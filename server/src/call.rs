@@ -379,6 +379,11 @@ impl Answer {
         copy_out(&mut self.chunks)
     }
 
+    /// Whether it has memory of that class.
+    pub fn holds(&self, class: Memory) -> bool {
+        self.held.iter().chain(&self.meanwhile).any(|held| held.class() == class && held.bytes() > 0)
+    }
+
     /// Bytes to write.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()

@@ -54,6 +54,17 @@ impl Pending {
         copied
     }
 
+    /// Whether its answer is there, and has memory of that class.
+    pub fn holds(&mut self, class: Memory) -> bool {
+        let mut holds = false;
+        match self {
+            Pending::Answered(answer) => holds = answer.as_ref().is_some_and(|answer| answer.holds(class)),
+            Pending::Produce(_) => {}
+            Pending::Task(receiver) => receiver.change(|answer| holds = answer.holds(class)),
+        }
+        holds
+    }
+
     /// The answer; to be taken once. The future may be dropped and asked for again.
     pub async fn answer(&mut self) -> Answer {
         match self {
@@ -137,23 +148,22 @@ async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     Ok(())
 }
 
-/// Memory for what the answer to a fetch says besides its records, if that may be much; gives whether it may. Such an answer can lie
-/// behind others that are not read, and a request of a few bytes has one for all of its session. As everywhere, the memory of answers is
+/// Memory for what the answer to a fetch says besides its records, while it is worked out, if that may be much: a request
+/// of a few bytes has one for all of its session. As everywhere, the memory of answers is
 /// taken before that of [`room_for_many`]: else each could wait for the other.
-async fn room_for_frame(broker: &Broker, call: &Call) -> Result<bool, HangUp> {
+async fn room_for_frame(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
     let bytes = match call.api_key {
         ApiKey::Fetch => of_request + handlers::fetch::session_bytes(broker, call),
         ApiKey::ShareFetch => of_request + handlers::share_fetch::session_bytes(broker, call),
         _ => 0,
     };
-    let is_much = memory_of(bytes) == Memory::Answers;
-    if is_much {
+    if memory_of(bytes) == Memory::Answers {
         let bytes = bytes.min(broker.core.accounts().limit(Memory::Answers) / 2);
         let held = reserve(broker, call, Memory::Answers, bytes).await?;
         call.unpacked.borrow_mut().push(held);
     }
-    Ok(is_much)
+    Ok(())
 }
 
 /// Whether a request can be served twice.
@@ -291,10 +301,10 @@ async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     if waits_for_members && !call.may_wait(broker.core.accounts(), 0) {
         tracing::debug!("a request of a group waits with memory of requests");
     }
-    let has_large_frame = room_for_frame(broker, call).await?;
+    room_for_frame(broker, call).await?;
     room_for_many(broker, call).await?;
     let mut served = pin!(serve_timed(broker, call));
-    let mut answer = match waits_for_members {
+    let answer = match waits_for_members {
         true => match future::poll_once(&mut served).await {
             Some(answer) => answer,
             // The group has heard of it, and keeps its member until the session's end.
@@ -305,9 +315,6 @@ async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
         },
         false => served.await,
     }?;
-    if let Some(held) = answer.held.as_mut().filter(|_| has_large_frame && memory_of(answer.memory) == Memory::Answers)
-    {
-        held.hold(answer.memory);
-    }
+    call.unpacked.take();
     Ok(until_written(broker, answer))
 }

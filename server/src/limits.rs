@@ -39,8 +39,8 @@ pub const SMALL_ANSWER: usize = 64 << 10;
 /// memory of requests or of small answers.
 pub const ANSWER_STALL: Duration = Duration::from_millis(500);
 
-/// The same for who was never given a record, while others wait for the memory of large answers.
-pub const DESCRIPTION_STALL: Duration = Duration::from_secs(2);
+/// The same for the memory of large answers, unless a consumer reads them: also how long they may lie behind a fetch that waits.
+pub const LARGE_ANSWER_STALL: Duration = Duration::from_secs(2);
 
 /// After so long a request that waits for news is answered when there is no memory to wait with.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);

@@ -4,7 +4,7 @@
 
 use std::pin::pin;
 
-use engine::accounts::{Class, Reservation};
+use engine::accounts::{Accounts, Class, Reservation};
 use futures_lite::future;
 
 use crate::broker::Broker;
@@ -59,17 +59,31 @@ pub async fn with_memory(broker: &Broker, client: &Client, answer: Answer) -> An
     }
 }
 
-/// An answer that was made before anybody knew its size, as it may lie until it is written. If too many do, it goes with its connection:
+/// An answer that was made before anybody knew its size, as it may lie until it is written. Without any memory it goes with its connection:
 /// a request of a few bytes has an assignment of a megabyte, as often as it is sent.
 pub fn until_written(broker: &Broker, answer: Answer) -> Answer {
     let missing = answer.memory.saturating_sub(answer.held.as_ref().map_or(0, Reservation::bytes));
     if missing <= limits::TINY_ANSWER {
         return answer;
     }
-    let meanwhile = broker.core.accounts().try_reserve(Class::AnswersWaiting, missing);
-    if meanwhile.is_none() {
-        broker.io().stats().refusals.unanswerable.add(1);
-        return Answer::hang_up();
+    let accounts = broker.core.accounts();
+    let meanwhile = accounts.try_reserve(Class::AnswersWaiting, missing);
+    if is_scarce(accounts, Class::AnswersWaiting) {
+        broker.wants_room.ring();
     }
-    Answer { meanwhile, ..answer }
+    match meanwhile {
+        Some(_) => Answer { meanwhile, ..answer },
+        None => reserve_now(accounts, answer).unwrap_or_else(|_| {
+            broker.io().stats().refusals.unanswerable.add(1);
+            Answer::hang_up()
+        }),
+    }
+}
+
+/// Whether others need memory of that class of answers. Nobody can wait for that of [`until_written`]: room is made before it is full.
+pub fn is_scarce(accounts: &Accounts, class: Class) -> bool {
+    match class {
+        Class::AnswersWaiting => accounts.used(class) > accounts.limit(class) / 2,
+        _ => accounts.is_short(class),
+    }
 }

@@ -46,7 +46,11 @@ pub struct Connection {
     active: Cell<Instant>,
     /// Since when the piece now being written has been waiting, if one is.
     writing_since: Cell<Option<Instant>>,
-    /// What is to be written after that piece.
+    /// Since when the writer has been waiting for the oldest answer, or for its memory, if it is.
+    awaiting_since: Cell<Option<Instant>>,
+    /// The memory of the answers that are being written.
+    written_from: RefCell<Vec<Reservation>>,
+    /// What is to be written after the piece now being written.
     unwritten: RefCell<VecDeque<Bytes>>,
     /// Whether that has memory of its own.
     has_own_memory: Cell<bool>,
@@ -142,6 +146,8 @@ impl Connection {
             changed,
             active,
             writing_since: Cell::new(None),
+            awaiting_since: Cell::new(None),
+            written_from: RefCell::default(),
             unwritten: RefCell::default(),
             has_own_memory: Cell::default(),
             body: Cell::new(None),
@@ -289,7 +295,14 @@ impl Connection {
             }
         };
         let mut started = self.changed.until(oldest).await?;
-        let answer = with_memory(&self.broker, &self.client, started.pending.answer().await).await;
+        self.awaiting_since.set(Some(self.broker.io().now()));
+        let answer = started.pending.answer().await;
+        let answer = match self.holds(accounts::Class::Answers) {
+            // It would wait for memory that later answers give back after it. It leaves with what it has had meanwhile.
+            true => reserve_now(self.broker.core.accounts(), answer).unwrap_or_else(|answer| answer),
+            false => with_memory(&self.broker, &self.client, answer).await,
+        };
+        self.awaiting_since.set(None);
         self.answered(started.bytes);
         Some(answer)
     }
@@ -314,6 +327,12 @@ impl Connection {
                 None
             }
         }
+    }
+
+    /// Whether answers that are being written, or that lie behind the oldest, have memory of that class.
+    fn holds(&self, class: accounts::Class) -> bool {
+        self.written_from.borrow().iter().any(|held| held.class() == class && held.bytes() > 0)
+            || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
     }
 
     fn answered(&self, bytes: usize) {
@@ -373,7 +392,7 @@ async fn write_answers(connection: Rc<Connection>) {
         let mut bytes = first.bytes();
         let mut close = first.close;
         let mut chunks = first.chunks;
-        let mut held = vec![first.held];
+        connection.written_from.borrow_mut().extend(first.held.into_iter().chain(first.meanwhile));
         // Before the window says that the request is answered, so that none after it slips through.
         connection.mute(first.throttle);
         while !close && bytes < limits::WRITE_BATCH_BYTES {
@@ -382,10 +401,10 @@ async fn write_answers(connection: Rc<Connection>) {
             close = more.close;
             connection.mute(more.throttle);
             chunks.extend(more.chunks);
-            held.push(more.held);
+            connection.written_from.borrow_mut().extend(more.held);
         }
         let written = connection.write(chunks).await;
-        drop(held);
+        connection.written_from.borrow_mut().clear();
         if close || written.is_err() {
             break;
         }

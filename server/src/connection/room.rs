@@ -13,6 +13,7 @@ use super::{Connection, Connections};
 use crate::broker::Broker;
 use crate::call::Overlap;
 use crate::client::Presence;
+use crate::memory::is_scarce;
 use crate::{allocator, limits};
 
 /// Classes that never hold more than they may, whatever clients do.
@@ -57,19 +58,23 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
     }
 }
 
-/// While somebody waits for memory of answers, ends connections that leave theirs unread: a quarter of them at a time, those that do so
+const OF_ANSWERS: [accounts::Class; 3] =
+    [accounts::Class::AnswersSmall, accounts::Class::Answers, accounts::Class::AnswersWaiting];
+
+/// While others need memory of answers, ends connections whose answers stand still in it: a quarter of them at a time, those that do so
 /// longest first.
 pub async fn make_room(broker: Rc<Broker>, all: Rc<Connections>) {
-    let classes = [accounts::Class::AnswersSmall, accounts::Class::Answers];
-    let is_short = || classes.iter().any(|class| broker.core.accounts().is_short(*class));
+    let scarce = || OF_ANSWERS.into_iter().filter(|class| is_scarce(broker.core.accounts(), *class));
     loop {
-        broker.wants_room.until(|| is_short().then_some(())).await;
-        let (now, mut unread) = (broker.io().now(), all.list());
-        unread.retain(|connection| !connection.is_cut.get() && connection.is_in_the_way(now));
-        unread.sort_by_key(|connection| connection.writing_since.get());
-        let quarter = unread.len().div_ceil(4);
-        for connection in unread.into_iter().take(quarter) {
-            connection.complain("its answers are not read, and others wait for the memory");
+        broker.wants_room.until(|| scarce().next()).await;
+        let (now, mut still) = (broker.io().now(), all.list());
+        still.retain(|connection| {
+            !connection.is_cut.get() && scarce().any(|class| connection.is_in_the_way(class, now))
+        });
+        still.sort_by_key(|connection| connection.stands_since());
+        let quarter = still.len().div_ceil(4);
+        for connection in still.into_iter().take(quarter) {
+            connection.complain("its answers are not read, or lie behind one that waits, and others need the memory");
             connection.cut();
         }
         broker.io().sleep(limits::MEMORY_PATIENCE).await;
@@ -140,13 +145,22 @@ impl Connection {
         self.writing_since.get().is_some_and(|since| now.since(since) >= time)
     }
 
-    /// Whether it leaves an answer unread while others wait for memory of answers. A consumer may do that to a large one between two polls.
-    fn is_in_the_way(&self, now: Instant) -> bool {
-        let is_short = |class| self.broker.core.accounts().is_short(class);
-        is_short(accounts::Class::AnswersSmall) && self.is_unread_for(limits::ANSWER_STALL, now)
-            || is_short(accounts::Class::Answers)
-                && !self.client.is_consumer.get()
-                && self.is_unread_for(limits::DESCRIPTION_STALL, now)
+    /// Since when none of its answers has moved, if one is due.
+    fn stands_since(&self) -> Option<Instant> {
+        self.writing_since.get().or(self.awaiting_since.get())
+    }
+
+    /// Whether its answers have stood still in memory of that class for too long, if others need it.
+    fn is_in_the_way(&self, class: accounts::Class, now: Instant) -> bool {
+        let patience = match class {
+            // It may leave records unread between two polls.
+            accounts::Class::Answers if self.client.is_consumer.get() && self.writing_since.get().is_some() => {
+                limits::WRITE_STALL
+            }
+            accounts::Class::Answers => limits::LARGE_ANSWER_STALL,
+            _ => limits::ANSWER_STALL,
+        };
+        self.stands_since().is_some_and(|since| now.since(since) >= patience) && self.holds(class)
     }
 
     /// Looks whether the client is gone while a request waits for long: what it sent after that is not read meanwhile,

@@ -313,6 +313,45 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
     });
 }
 
+/// Clients send `first`, and three reads of much behind it; they take what comes. Another reader is to get records soon.
+fn a_reader_is_served_beside_answers_behind(first: FetchRequest<'static>, cut: impl Fn(u64) -> bool) {
+    let bench = Bench::with_memory(1, MEMORY, &[]);
+    bench.ask(|io, address| async move {
+        let mut reader = Client::connect(&io, address, "reader").await;
+        reader.make_topic("t", 9).await;
+        for partition in 1..9 {
+            reader.ask(&produce(partition, 900_000), 12).await;
+        }
+        for _ in 0..6 {
+            let mut client = Client::connect(&io, address, "pipelines").await;
+            let mut frames = client.frame(&first, 12);
+            (0..3).for_each(|_| frames.extend(client.frame(&read_all(&[0; 9], 60_000), 12)));
+            io.spawn(Class::Foreground, async move {
+                client.send(frames).await;
+                while client.receive().await.is_some() {}
+            });
+        }
+        io.sleep(Duration::from_millis(500)).await;
+        let answer = reader.ask(&read_all(&[0; 9], 20_000), 12).await;
+        assert!(answer.responses[0].partitions.iter().any(has_records), "nothing came");
+    });
+    let slow = bench.figure(|core| core.refusals.slow.get());
+    assert!(cut(slow), "{slow} are cut off");
+}
+
+#[test]
+fn answers_behind_a_fetch_that_waits_for_ever_make_room() {
+    a_reader_is_served_beside_answers_behind(wait_for_news(), |cut| cut > 0);
+}
+
+#[test]
+fn an_answer_does_not_wait_for_the_memory_of_those_behind_it() {
+    let mut long = FetchRequest { max_wait_ms: 1_000, ..wait_for_news() };
+    let unknown = (100..2_600).map(|partition| FetchPartition { partition, ..Default::default() });
+    long.topics[0].partitions.extend(unknown);
+    a_reader_is_served_beside_answers_behind(long, |cut| cut == 0);
+}
+
 /// A member of a group that waits for others.
 fn join(group: usize) -> JoinGroupRequest<'static> {
     let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![1].into() };

@@ -17,6 +17,7 @@ use engine::protocol::messages::{FetchRequest, JoinGroupRequest, ProduceRequest,
 use engine::protocol::{
     ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
 };
+use engine::stats::RequestRefusals;
 
 use crate::apis::Api;
 use crate::client::Client;
@@ -63,6 +64,19 @@ pub enum HangUp {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
+}
+
+impl HangUp {
+    /// Counts it by its reason.
+    pub fn count(&self, refusals: &RequestRefusals) {
+        match self {
+            HangUp::Unauthenticated(_) | HangUp::Gone => {}
+            HangUp::NamesTooMany(_) => refusals.size.add(1),
+            HangUp::Malformed(_) => refusals.malformed.add(1),
+            HangUp::NotServed { .. } => refusals.not_served.add(1),
+            HangUp::Answer(_) | HangUp::Stopping => refusals.unanswerable.add(1),
+        }
+    }
 }
 
 impl From<Stopping> for HangUp {

@@ -287,6 +287,7 @@ fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
     broker.io().spawn(Class::Foreground, async move {
         let answer = serve_beside(&of_task, &call).await.unwrap_or_else(|refusal| {
             tracing::debug!(%refusal, "a request is refused");
+            refusal.count(&of_task.io().stats().refusals);
             Answer::hang_up()
         });
         call.count(&answer);

@@ -100,9 +100,10 @@ pub const TOLD_AT_ONCE: usize = 4;
 pub const THINGS_NAMED: usize = 4_000;
 
 /// So many things a request may name on a node with so much memory. Each takes up to 500 bytes when it is read and answered, and all of
-/// them an eighth of that memory. It is four times the partitions that the node can have.
+/// them an eighth of that memory. It is four times the partitions that the node can have; the least is for acknowledgements, of which
+/// each record may have one.
 pub fn request_elements(memory_bytes: u64) -> usize {
-    (memory_bytes.max(engine::limits::LEAST_MEMORY_PER_CORE) / 4096) as usize
+    (memory_bytes as usize / 4096).max(1 << 16)
 }
 
 /// An answer that waits for its memory is in no account up to this size.

@@ -170,11 +170,9 @@ impl Connection {
     fn count(&self, end: &End) {
         let refusals = &self.broker.io().stats().refusals;
         match end {
-            End::Closed | End::Refused(HangUp::Unauthenticated(_) | HangUp::Gone) => {}
-            End::Frame(_) | End::Refused(HangUp::NamesTooMany(_)) => refusals.size.add(1),
-            End::Refused(HangUp::Malformed(_)) => refusals.malformed.add(1),
-            End::Refused(HangUp::NotServed { .. }) => refusals.not_served.add(1),
-            End::Refused(HangUp::Answer(_) | HangUp::Stopping) => refusals.unanswerable.add(1),
+            End::Closed => {}
+            End::Frame(_) => refusals.size.add(1),
+            End::Refused(refusal) => refusal.count(refusals),
         }
     }
 

@@ -63,8 +63,10 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     };
     let image = broker.image();
     let mut gathering = Gathering::new(broker, call, &request, &fetch).await;
-    gathering.read_all().await?;
     let until = call.client.waits_until(now, request.max_wait_ms);
+    // Who waits is charged for its frame and its partitions, and not for what the frame was unpacked into.
+    drop(request);
+    gathering.read_all().await?;
     gathering.wait_until(call, until).await?;
     gathering.drop_revoked(call, &image);
     gathering.cut_to_size();

@@ -487,7 +487,9 @@ mod tests {
         assert_eq!(shares + of_pool, ACCOUNT_SHARES_IN_ALL);
         let memory = 3 * LEAST_MEMORY_PER_CORE;
         let accounts = Accounts::new(memory);
-        let own = Class::ALL.into_iter().filter(|class| !matches!(class, Class::Partitions | Class::Connections));
+        let own = Class::ALL
+            .into_iter()
+            .filter(|class| !matches!(class, Class::Partitions | Class::Connections | Class::AnswersWaiting));
         let limits = own.map(|class| accounts.of(class).limit as u64).sum::<u64>();
         assert_eq!(limits + memory / POOL_SHARE, memory);
         assert!(Class::ALL.iter().enumerate().all(|(index, class)| class.index() == index));
@@ -517,7 +519,7 @@ mod tests {
     #[test]
     fn what_others_do_not_use_is_idle() {
         let accounts = accounts();
-        let others = Class::ALL.len() - 4;
+        let others = Class::ALL.len() - 5;
         assert_eq!(accounts.idle_bytes(), 100 * others);
         let _held = accounts.try_reserve(Class::Answers, 60).expect("there is room");
         let mut more = accounts.nothing(Class::Groups);

@@ -198,6 +198,13 @@ impl Core {
     ) -> Result<(), StartError> {
         let shards = self.shards();
         let Recovered { logs, mut journals, is_unproved, clock_s, .. } = recovered;
+        // Before any core writes: one may have kept less than another, or takes over what others had.
+        for journal in &journals {
+            let reserve = Reserve::new(&self.0.io, &journal.dir, self.0.config.bytes_of_start());
+            if let Err(error) = reserve.give_up_if_needed(shards).await {
+                tracing::warn!("{}: what was kept for a start stays: {error}", journal.dir.display());
+            }
+        }
         // One in another data directory than it belongs to is taken over, as that of a core that is gone.
         let mut journal_of = |shard| {
             let dir = self.0.config.own_journal_dir(shard);
@@ -214,13 +221,6 @@ impl Core {
             sender,
         };
         let mut starts: Vec<StartOf> = (0..shards).map(start).collect();
-        // A core that takes over what others had writes more than it has kept room for.
-        for journal in &journals {
-            let reserve = Reserve::new(&self.0.io, &journal.dir, self.0.config.bytes_of_start());
-            if let Err(error) = reserve.give_up_if_needed(shards).await {
-                tracing::warn!("{}: what was kept for a start stays: {error}", journal.dir.display());
-            }
-        }
         for (id, log) in logs {
             if image.has_partition(id.topic_id, id.partition) {
                 starts[owner(id, shards)].logs.push(log);

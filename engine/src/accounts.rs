@@ -348,6 +348,11 @@ impl Reservation {
         self.bytes
     }
 
+    /// Whether it holds any bytes of that class.
+    pub fn holds(&self, class: Class) -> bool {
+        self.class == class && self.bytes > 0
+    }
+
     /// Adds `more` bytes if there is room, or if nobody else holds any, or if its turn has come. Who holds nothing yet does
     /// not overtake those who wait.
     pub fn try_grow(&mut self, more: usize) -> bool {

@@ -395,7 +395,7 @@ impl Answer {
 
     /// Whether it has memory of that class.
     pub fn holds(&self, class: Memory) -> bool {
-        self.held.iter().chain(&self.meanwhile).any(|held| held.class() == class && held.bytes() > 0)
+        self.held.iter().chain(&self.meanwhile).any(|held| held.holds(class))
     }
 
     /// Bytes to write.

@@ -148,8 +148,16 @@ fn check_broker(name: &str, node_id: i32) -> Result<(), Refusal> {
 }
 
 /// All configs of a topic with settings `own`.
-pub(crate) fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
+fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     TOPIC_CONFIGS.iter().map(|def| topic_entry(def, own, broker)).collect()
+}
+
+/// Those of them that are among `own`.
+pub(crate) fn own_topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
+    let mut entries = Vec::with_capacity(own.len());
+    let defs = TOPIC_CONFIGS.iter().filter(|def| own.contains_key(def.config.name));
+    entries.extend(defs.map(|def| topic_entry(def, own, broker)));
+    entries
 }
 
 fn topic_entry(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> ConfigEntry {

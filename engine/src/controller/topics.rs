@@ -140,9 +140,7 @@ fn create_one(
     if let Some(least) = default_min_insync(replication_factor) {
         settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(least);
     }
-    let mut configs = describe::topic_entries(&settings, &context.image.broker_values(context.settings));
-    configs.retain(|entry| settings.contains_key(&*entry.name));
-    configs.shrink_to_fit();
+    let configs = describe::own_topic_entries(&settings, &context.image.broker_values(context.settings));
     let id = if validate_only { Uuid::ZERO } else { new_id(context) };
     let state = NewTopicState {
         id,

@@ -329,7 +329,7 @@ impl Connection {
 
     /// Whether answers that are being written, or that lie behind the oldest, have memory of that class.
     fn holds(&self, class: accounts::Class) -> bool {
-        self.written_from.borrow().iter().any(|held| held.class() == class && held.bytes() > 0)
+        self.written_from.borrow().iter().any(|held| held.holds(class))
             || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
     }
 

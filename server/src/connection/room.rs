@@ -1,6 +1,6 @@
 //! Who has to go: connections that are idle or stand still, and those that are slow with memory that others wait for.
 //!
-//! The invariant: before its own deadline nobody is cut unless somebody waits for memory.
+//! The invariant: before its own deadline nobody is cut unless memory is scarce ([`is_scarce`]), or somebody waits for it.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -18,7 +18,7 @@ use engine::io::local::Receiver;
 use engine::io::{Instant, Pace};
 use engine::metadata::configs::resource_configs::{self, ResourceKind};
 use engine::metadata::image::MetadataImage;
-use engine::node::{self, Waiting};
+use engine::node::Waiting;
 use engine::protocol::messages::share_acknowledge::{
     self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
@@ -51,14 +51,8 @@ fn open_session(
     group: Option<&str>,
     member: Option<&str>,
 ) -> Result<SessionKey, ErrorCode> {
-    if !node::share_groups::are_enabled(&broker.core) {
-        return Err(ErrorCode::UnsupportedVersion);
-    }
     let group = group.unwrap_or_default();
-    authorize(broker, call, Operation::Read, Resource::Group(group))?;
-    if group.len() > limits::SHARE_GROUP_ID_BYTES {
-        return Err(ErrorCode::InvalidGroupId);
-    }
+    super::share_groups::admit(broker, call, group)?;
     // Kafka stumbles over a member without an id, and over one whose 16 bytes are in the standard alphabet: the latter is
     // how some clients write them, who would ask again without end.
     let is_id = |member: &&str| member.replace('+', "-").replace('/', "_").parse::<Uuid>().is_ok();

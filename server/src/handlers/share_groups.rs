@@ -24,6 +24,18 @@ use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 
+/// Whether the client may be a member of that share group.
+pub(super) fn admit(broker: &Broker, call: &Call, group: &str) -> Result<(), ErrorCode> {
+    if !node::share_groups::are_enabled(&broker.core) {
+        return Err(ErrorCode::UnsupportedVersion);
+    }
+    authorize(broker, call, Operation::Read, Resource::Group(group))?;
+    if group.len() > limits::SHARE_GROUP_ID_BYTES {
+        return Err(ErrorCode::InvalidGroupId);
+    }
+    Ok(())
+}
+
 /// A member lives, joins or leaves.
 ///
 /// # Errors
@@ -32,15 +44,9 @@ pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     let request = call.decode::<ShareGroupHeartbeatRequest<'_>>()?.into_static();
     let refuse =
         |error: ErrorCode| call.answer(&ShareGroupHeartbeatResponse { error_code: error.code(), ..Default::default() });
-    if !node::share_groups::are_enabled(&broker.core) {
-        return refuse(ErrorCode::UnsupportedVersion);
-    }
     let group = request.group_id.to_string();
-    if let Err(error) = authorize(broker, call, Operation::Read, Resource::Group(&group)) {
+    if let Err(error) = admit(broker, call, &group) {
         return refuse(error);
-    }
-    if group.len() > limits::SHARE_GROUP_ID_BYTES {
-        return refuse(ErrorCode::InvalidGroupId);
     }
     let may_see = |name: &Str<'_>| authorize(broker, call, Operation::Describe, Resource::Topic(name));
     if let Some(error) = request.subscribed_topic_names.iter().flatten().map(may_see).find_map(Result::err) {

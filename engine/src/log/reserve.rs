@@ -54,20 +54,22 @@ impl Reserve {
         }
     }
 
+    /// The same, of a start: what the life before has kept says how much its checkpoints took.
+    pub(crate) async fn as_kept(io: &Io, dir: &Path, bytes: u64) -> Reserve {
+        let reserve = Reserve::new(io, dir, bytes);
+        if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
+            && let Ok(kept) = file.len().await
+        {
+            reserve.large_checkpoint.set(kept.saturating_sub(reserve.bytes));
+        }
+        reserve
+    }
+
     /// A checkpoint of all partitions takes so many bytes in each of its copies. The next one may take half as much again.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
         let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(PIECE_BYTES);
         if more > self.large_checkpoint.replace(more) {
             self.is_outgrown.set(true);
-        }
-    }
-
-    /// What the life before has kept says how much its checkpoints took.
-    pub(crate) async fn expect_as_kept(&self) {
-        if let Ok(file) = self.io.open(&self.dir.join(NAME), OpenMode::Read).await
-            && let Ok(kept) = file.len().await
-        {
-            self.large_checkpoint.set(kept.saturating_sub(self.bytes));
         }
     }
 

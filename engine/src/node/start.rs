@@ -200,7 +200,7 @@ impl Core {
         let Recovered { logs, mut journals, is_unproved, clock_s, .. } = recovered;
         // Before any core writes: one may have kept less than another, or takes over what others had.
         for journal in &journals {
-            let reserve = Reserve::new(&self.0.io, &journal.dir, self.0.config.bytes_of_start());
+            let reserve = Reserve::as_kept(&self.0.io, &journal.dir, self.0.config.bytes_of_start()).await;
             if let Err(error) = reserve.give_up_if_needed(shards).await {
                 tracing::warn!("{}: what was kept for a start stays: {error}", journal.dir.display());
             }

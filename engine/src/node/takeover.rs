@@ -139,9 +139,7 @@ impl Core {
             next_name,
             self.0.failure.clone(),
         );
-        let reserve = Reserve::new(io, &dir, config.bytes_of_start());
-        reserve.expect_as_kept().await;
-        reserve.give_up_if_needed(config.shards).await?;
+        let reserve = Reserve::as_kept(io, &dir, config.bytes_of_start()).await;
         let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
         if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {
             checkpoint.write_first(begin.file_sequence).await?;

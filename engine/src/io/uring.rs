@@ -305,7 +305,7 @@ impl UringIo {
 
     /// See [`super::Io::listen`].
     pub(crate) async fn listen(&self, address: std::net::SocketAddr) -> io::Result<UringListener> {
-        net::listen(&self.0, address)
+        net::listen(self, address).await
     }
 
     /// See [`super::Io::connect`].

@@ -35,6 +35,10 @@ impl Drop for Cluster {
         while let Some(number) = self.nodes.keys().next().copied() {
             self.kill(number);
         }
+        // Who reads a failed run elsewhere has no folders to look into.
+        for log in self.folders.iter().map(|folder| folder.path("log")).filter(|_| std::thread::panicking()) {
+            println!("--- {}\n{}", log.display(), fs::read_to_string(&log).unwrap_or_default());
+        }
     }
 }
 
@@ -90,8 +94,12 @@ impl Cluster {
         await_some(words, || self.log(number).contains(words).then_some(()));
     }
 
-    fn await_ready(&self, number: u8) {
-        await_some("a start", || listening(&self.log(number)));
+    fn await_ready(&mut self, number: u8) {
+        await_some(&format!("the start of node {number}"), || {
+            let status = self.nodes.get_mut(&number).expect("it was started").try_wait().expect("its status");
+            assert_eq!(status, None, "node {number} has ended: {}", self.log(number));
+            listening(&self.log(number))
+        });
     }
 
     fn restart(&mut self, number: u8) {

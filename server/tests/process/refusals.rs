@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::thread;
 
-use super::broker::{Broker, Ended, Folder, command};
+use super::broker::{Broker, Ended, Folder, await_some, command};
 
 /// Starts a broker that must not, and gives the sentence.
 fn sentence(folder: &Folder, flags: &[&str]) -> String {
@@ -28,6 +29,24 @@ fn a_port_in_use_is_named() {
     let address = taken.local_addr().expect("its address");
     let said = sentence(&folder, &["--listen", &address.to_string()]);
     assert_says(&said, &[&format!("Port {}", address.port()), "in use", "--listen"]);
+}
+
+#[test]
+fn a_port_that_is_free_a_moment_later_is_no_reason() {
+    let folder = Folder::new("port-later");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = taken.local_addr().expect("its address");
+    let mut command = command(&folder);
+    command.args(["--listen", &address.to_string(), "--metrics", "off"]);
+    let has_tried = || fs::read_to_string(folder.path("log")).is_ok_and(|log| log.contains("in use"));
+    let started = thread::scope(|scope| {
+        scope.spawn(move || {
+            await_some("a try", || has_tried().then_some(()));
+            drop(taken);
+        });
+        Broker::spawn(&folder, &mut command)
+    });
+    assert_eq!(started.expect("it starts").address, address);
 }
 
 #[test]

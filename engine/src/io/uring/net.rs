@@ -4,12 +4,17 @@ use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{Core, descriptor};
+use super::{Core, UringIo, descriptor};
 use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, Peer};
 use crate::io::ring::system;
+
+/// A port that is in use is tried so often again, so far apart.
+const BIND_TRIES: u32 = 150;
+const BIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// A listening socket.
 pub struct UringListener {
@@ -19,11 +24,24 @@ pub struct UringListener {
 }
 
 /// See [`crate::io::Io::listen`]. The address may be in TIME_WAIT (SO_REUSEADDR).
+///
+/// A port that is in use is waited for: the kernel takes a dead process's rings down after its end, and their accepts hold its ports.
 #[allow(clippy::disallowed_methods, reason = "this is where Io opens sockets")]
-pub(super) fn listen(core: &Rc<Core>, address: SocketAddr) -> io::Result<UringListener> {
-    let socket = TcpListener::bind(address)?;
+pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<UringListener> {
+    let mut socket = TcpListener::bind(address);
+    for tries in 0..BIND_TRIES {
+        if !socket.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            break;
+        }
+        if tries == 0 {
+            tracing::info!("{address} is in use: waiting up to {:?} for it", BIND_PAUSE * BIND_TRIES);
+        }
+        io.sleep(BIND_PAUSE).await;
+        socket = TcpListener::bind(address);
+    }
+    let socket = socket?;
     let address = socket.local_addr()?;
-    Ok(UringListener { core: core.clone(), socket: Rc::new(socket), address })
+    Ok(UringListener { core: io.0.clone(), socket: Rc::new(socket), address })
 }
 
 /// See [`crate::io::Io::connect`].

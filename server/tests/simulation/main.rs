@@ -92,6 +92,9 @@ const COMPACTED: Kind = Kind {
     least_acknowledged: 100,
     damages: false,
 };
+/// One voter of three that goes on alone.
+const RESCUED: Kind =
+    Kind { test: "a_voter_that_goes_on_alone_gets_the_others_back", live: replicated::rescue::live, ..COMPACTED };
 /// Transactions and offsets on three.
 const MOVING_COORDINATORS: Kind = Kind {
     test: "three_brokers_keep_transactions_and_offsets",
@@ -170,6 +173,11 @@ fn damage_on_one_replica_is_repaired() {
 #[test]
 fn replicas_of_a_compacted_log_are_alike() {
     keeps_its_promises(COMPACTED, 20);
+}
+
+#[test]
+fn a_voter_that_goes_on_alone_gets_the_others_back() {
+    keeps_its_promises(RESCUED, 8);
 }
 
 #[test]

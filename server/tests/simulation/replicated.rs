@@ -9,6 +9,7 @@ mod damage;
 mod known;
 mod load;
 mod nemesis;
+pub(crate) mod rescue;
 mod router;
 mod scenarios;
 mod scripted;

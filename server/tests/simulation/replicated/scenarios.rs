@@ -28,7 +28,17 @@ const KEPT: Place = (Topic::Kept, 0);
 /// Three brokers with three replicas of those topics, two of which have to be in sync, under load. Nothing fails by itself, and
 /// nobody moves partitions.
 fn with_three(controllers: usize, topics: &[Topic], test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>)) {
-    live(1, controllers, topics, |_, clients| clients.min_insync.set(2), test);
+    with_three_of(1, controllers, topics, test);
+}
+
+/// The same, of any seed.
+pub(super) fn with_three_of(
+    seed: u64,
+    controllers: usize,
+    topics: &[Topic],
+    test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>),
+) -> Outcome {
+    live(seed, controllers, topics, |_, clients| clients.min_insync.set(2), test)
 }
 
 /// Without load, and with memory for compaction. The first broker is the only controller, and one replica in sync is enough.

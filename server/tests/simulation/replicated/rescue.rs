@@ -1,0 +1,56 @@
+//! An operator has one of three voters go on alone, and the other two come back at any time: before it, as a majority of their own.
+
+use engine::io::sim::CrashKind;
+use engine::node::claim_metadata;
+use engine::quorum::rescue::Survivor;
+
+use super::known::Topic;
+use super::{ms, scenarios};
+use crate::chance::Chance;
+use crate::cluster::{Broker, DATA_DIR};
+use crate::seed::Outcome;
+
+/// As `corelog metadata force-standalone`, at a broker that does not run.
+fn force_standalone(broker: &Broker) {
+    broker.world.start(broker.broker, 1, |_| std::future::pending::<()>());
+    broker.world.block_on(broker.broker, |io| async move {
+        let (_locks, directory) = claim_metadata(&io, &[DATA_DIR.into()]).await.expect("it is stopped");
+        let survivor = Survivor::open(&io, &directory).await.expect("it is a voter");
+        survivor.force_standalone(&io).await.expect("its disk is sound");
+    });
+    broker.world.crash(broker.broker, CrashKind::PowerLoss);
+}
+
+/// All are in sync when they die, so that nothing that was acknowledged may be lost.
+pub(crate) fn live(seed: u64) -> Outcome {
+    scenarios::with_three_of(seed, 3, &[Topic::Kept], |cluster, _, nemesis| {
+        let (brokers, world, mut chance) = (cluster.brokers(), &cluster.world, Chance::new(seed, 1));
+        nemesis.peace();
+        brokers.iter().for_each(|broker| world.crash(broker.broker, CrashKind::Kill));
+        let survivor = chance.pick(brokers);
+        force_standalone(survivor);
+        let start = |broker: &Broker, shards| {
+            let failures = broker.take_failures();
+            let gives_way = |why: &String| why.contains("go on alone") && broker.node_id != survivor.node_id;
+            assert!(failures.iter().all(gives_way), "broker {}: {failures:?}", broker.node_id);
+            broker.start(shards, false);
+        };
+        for _ in 0..chance.below(12) {
+            match chance.pick(brokers) {
+                broker if !broker.is_running() => start(broker, chance.between(1, 3) as usize),
+                broker if chance.one_in(3) => {
+                    world.crash(broker.broker, *chance.pick(&[CrashKind::Kill, CrashKind::PowerLoss]))
+                }
+                _ => {}
+            }
+            let longest = *chance.pick(&[5, 100, 4_000]);
+            world.run_for(ms(chance.below(longest)));
+        }
+        // One that has given way is started again.
+        for _ in 0..3 {
+            brokers.iter().filter(|broker| !broker.is_running()).for_each(|broker| start(broker, 1));
+            world.run_for(ms(5_000));
+        }
+        assert!(brokers.iter().all(|broker| broker.is_running() && broker.is_ready()), "{}", nemesis.state());
+    })
+}

@@ -122,7 +122,8 @@ pub fn cluster(command: OfCluster) -> Result<(), String> {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
             let id = rescue::mark_restored(&io, &directory).await.map_err(|error| error.to_string())?;
             println!(
-                "Start node {id} as before: it catches up. If it is a controller, then run `corelog cluster replace-disk {id}`."
+                "Start node {id} as before: it catches up. If it is a controller, then run `corelog cluster replace-disk {id}`.\n\
+                 That takes a majority of voters that are not marked; without one see `corelog metadata force-standalone`."
             );
             Ok(())
         }),

@@ -10,6 +10,7 @@
 //! | F5 | A blank listed node whose directory is not in P becomes a learner; F2 already keeps it from founding. |
 //! | F6 | `abandon-founding` only while all of P's nodes are heard, too few of its directories are left (another directory, or another P), and the own Raft log has no entry. New directory id. With an entry it is a lost quorum: `force-standalone`. |
 //! | F7 | After founding the list is an address hint. |
+//! | F8 | A blank node whose list is itself alone listens first, and does not found if a node of a cluster comes for it. This only takes behaviours away, and proves nothing: the others may be down. |
 //!
 //! Not covered: more than three nodes, and lists whose majorities do not meet. An old disk that comes back in a half-done founding
 //! splits it (`old-disk-returns-splits`).

@@ -57,6 +57,8 @@ pub struct Peers<M> {
     accepted: RefCell<BTreeMap<u64, Rc<Accepted>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
+    /// See [`Peers::claimant`].
+    claimant: Cell<Option<Sender>>,
 }
 
 #[derive(Default)]
@@ -86,7 +88,7 @@ impl<M: Field + 'static> Peers<M> {
         most_strangers: usize,
         deliver: impl Fn(Event<M>) + 'static,
     ) -> Rc<Peers<M>> {
-        let (book, accepted, next_warning) = Default::default();
+        let (book, accepted, next_warning, claimant) = Default::default();
         let peers = Rc::new(Peers {
             io: io.clone(),
             trust,
@@ -95,6 +97,7 @@ impl<M: Field + 'static> Peers<M> {
             accepted,
             deliver: Box::new(deliver),
             next_warning,
+            claimant,
         });
         io.spawn(Class::Foreground, peers.clone().accept(listener, most_strangers));
         peers
@@ -108,6 +111,11 @@ impl<M: Field + 'static> Peers<M> {
     /// From now on they say this.
     pub fn set_own(&self, own: Sender) {
         self.own.set(own);
+    }
+
+    /// The last node of any cluster that has opened a connection for this one's id.
+    pub fn claimant(&self) -> Option<Sender> {
+        self.claimant.get()
     }
 
     /// From now on it keeps a connection to each of these but itself.
@@ -265,7 +273,8 @@ impl<M: Field + 'static> Peers<M> {
             _ if to != self.own().node_id => return Err(io::Error::other(format!("it is meant for node {to}"))),
             Channel::Shards(route) if self.is_of_cluster(from) => return Ok((from, route)),
             Channel::Shards(_) => return Err(io::Error::other("there is no cluster yet")),
-            Channel::Metadata => {}
+            Channel::Metadata if from.cluster_id.is_zero() => {}
+            Channel::Metadata => self.claimant.set(Some(from)),
         }
         let note = |from: Sender| {
             let before = self.node_of(accepted);

@@ -45,7 +45,7 @@ impl DiskFailure {
         if self.is_set() {
             return;
         }
-        tracing::error!("{what}: the log's state in memory is void; leaving to recover from disk");
+        tracing::error!("this node acknowledges nothing more, and ends: {what}");
         *self.0.borrow_mut() = Some(what);
         self.1.ring();
     }

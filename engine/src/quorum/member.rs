@@ -198,12 +198,10 @@ impl Member {
         self.forwarder.borrow_mut().ask(io.now(), request)
     }
 
-    /// Gives an image that is as new as a controller's has been since the start.
+    /// Gives an image that is as new as a controller's has been since the start, and has the cluster's first records.
     pub(crate) async fn caught_up(&self) -> Arc<MetadataImage> {
-        let image = || {
-            Some(self.image()).filter(|image| self.controller.get().is_some() && image.offset >= self.committed.get())
-        };
-        self.changed.until(image).await
+        let is_new = |image: &Arc<MetadataImage>| image.offset >= self.committed.get() && !image.cluster_id.is_empty();
+        self.changed.until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
     }
 
     /// Registers the node's broker, fenced. Gives an image with that: it has all that any process of this node has known.

@@ -76,6 +76,9 @@ pub(super) enum Note {
     Doomed,
     /// By their ids in Raft: the last committed entry that other voters have said to have on stable storage.
     Others(BTreeMap<u64, u64>),
+    /// Records of the image at that offset, which it has had before its disk was marked as restored. Only an operator's rescue reads
+    /// them; the next snapshot leaves them out.
+    SetAside(u64, Bytes),
 }
 variants!(Note {
     1 => Identity(identity),
@@ -89,6 +92,7 @@ variants!(Note {
     9 => ClusterEpochs(epochs),
     10 => Doomed,
     11 => Others(stored),
+    12 => SetAside(offset, records),
 });
 
 impl Field for Entry {
@@ -120,6 +124,8 @@ pub(super) struct Kept {
     entries: Vec<Entry>,
     /// The records of the snapshot, until they are taken.
     snapshot: Vec<Bytes>,
+    /// See [`Note::SetAside`]; likewise.
+    set_aside: (u64, Vec<Bytes>),
     /// What its records take, and the entries since, in bytes.
     snapshot_bytes: u64,
     grown_bytes: u64,
@@ -163,6 +169,10 @@ impl Kept {
             Note::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
             Note::Doomed => self.is_doomed = true,
             Note::Others(stored) => self.others = stored,
+            Note::SetAside(offset, records) => {
+                self.set_aside.0 = offset;
+                self.set_aside.1.push(records);
+            }
             Note::Started(incarnation) => self.incarnations.push(incarnation),
             Note::Registered(incarnation) => self.incarnations = vec![incarnation],
             Note::Vote(term, vote, commit) => {
@@ -193,6 +203,13 @@ impl Kept {
 fn apply(image: &mut MetadataImage, records: Bytes) -> io::Result<()> {
     let records = MetadataRecord::decode_all(records).map_err(io::Error::other)?;
     records.iter().try_for_each(|record| image.apply(record)).map_err(io::Error::other)
+}
+
+fn image_of(offset: u64, mut records: impl Iterator<Item = Bytes>) -> io::Result<Option<MetadataImage>> {
+    let mut image = MetadataImage::default();
+    image.offset = offset as i64;
+    records.try_for_each(|records| apply(&mut image, records))?;
+    Ok((offset > 0).then_some(image))
 }
 
 fn bytes_of(entry: &Entry) -> u64 {
@@ -272,10 +289,15 @@ impl RaftLog {
         self.begin_anew(self.kept.head()).await
     }
 
-    /// It gives up its entries, and is another disk from now on: that has no vote, and its broker no seat.
-    pub(super) async fn become_other(&mut self, directory_id: Uuid) -> io::Result<()> {
+    /// It gives up its entries, and is another disk from now on: that has no vote, and its broker no seat. `image` is set aside.
+    pub(super) async fn become_other(&mut self, directory_id: Uuid, image: Option<&MetadataImage>) -> io::Result<()> {
         self.kept.identity.as_mut().expect("a voter has one").directory_id = directory_id;
-        self.begin_anew(self.kept.head()).await
+        let mut notes = self.kept.head();
+        if let Some(image) = image {
+            let set_aside = |(_, records)| Note::SetAside(image.offset as u64, records);
+            notes.extend(snapshot_batches(image).into_iter().map(set_aside));
+        }
+        self.begin_anew(notes).await
     }
 
     /// It begins that cluster, with `image`, so many terms later.
@@ -294,17 +316,22 @@ impl RaftLog {
         Ok(())
     }
 
-    /// What the snapshot that a start has found makes, with all entries.
-    pub(super) fn take_last_image(&mut self) -> io::Result<MetadataImage> {
-        let (snapshot, mut image) = (std::mem::take(&mut self.kept.snapshot), MetadataImage::default());
-        image.offset = self.kept.last_index() as i64;
+    /// What the snapshot that a start has found makes, with all entries; `None` if it has no entry.
+    pub(super) fn take_last_image(&mut self) -> io::Result<Option<MetadataImage>> {
+        let snapshot = std::mem::take(&mut self.kept.snapshot);
         let entries = self.kept.entries.iter().map(|entry| entry.data.clone());
-        snapshot.into_iter().chain(entries).try_for_each(|records| apply(&mut image, records))?;
-        Ok(image)
+        image_of(self.kept.last_index(), snapshot.into_iter().chain(entries))
+    }
+
+    /// What was set aside, if anything.
+    pub(super) fn take_image_set_aside(&mut self) -> io::Result<Option<MetadataImage>> {
+        let (offset, records) = std::mem::take(&mut self.kept.set_aside);
+        image_of(offset, records.into_iter())
     }
 
     /// The snapshot that a start has found.
     pub(super) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
+        self.kept.set_aside = Default::default();
         let ((index, term), count) = (self.kept.base, self.kept.snapshot.len() as u32);
         let part = move |(number, records)| SnapshotPart { index, term, number, count, records };
         (0..).zip(std::mem::take(&mut self.kept.snapshot)).map(part)

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::founding::{Founding, Identity};
 use super::raft_log::{Note, RaftLog};
 use crate::io::Io;
-use crate::metadata::brokers::{Broker, Fence, Standing};
+use crate::metadata::brokers::{Broker, Fence, Standing, Voter};
 use crate::metadata::partitions::{EPOCH_LEAP, NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
@@ -14,7 +14,7 @@ use crate::protocol::Uuid;
 /// Added to producer ids, as [`EPOCH_LEAP`] is to epochs, to the term and to the offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
-/// A voter that could go on alone.
+/// A voter that could go on alone; or one that was marked as restored, and has got no vote again.
 pub struct Survivor {
     log: RaftLog,
     identity: Identity,
@@ -28,10 +28,9 @@ impl Survivor {
     /// A sentence for the operator.
     pub async fn open(io: &Io, directory: &Path) -> io::Result<Survivor> {
         let (mut log, identity) = open(io, directory).await?;
-        let image = log.take_last_image()?;
-        if image.voters.get(&identity.node_id).is_none_or(|voter| voter.directory_id != identity.directory_id) {
+        let Some(image) = take_image_of_voter(&mut log, &identity)? else {
             return Err(io::Error::other("this node has no vote, and so not all of the metadata; take one that has"));
-        }
+        };
         Ok(Survivor { log, identity, image })
     }
 
@@ -65,6 +64,9 @@ impl Survivor {
     fn records(&self) -> Vec<MetadataRecord> {
         let others = self.image.voters.keys().filter(|id| **id != self.identity.node_id);
         let mut records: Vec<_> = others.map(|id| MetadataRecord::Voter { id: *id, voter: None }).collect();
+        let Identity { node_id, directory_id, .. } = self.identity;
+        let own = Voter { directory_id, ..self.image.voters[&node_id].clone() };
+        records.push(MetadataRecord::Voter { id: node_id, voter: Some(own) });
         records.push(MetadataRecord::ProducerIds { next: self.image.next_producer_id + PRODUCER_ID_LEAP });
         for broker in self.image.brokers.values() {
             // It may have started again since, and then does not know this process any more.
@@ -116,16 +118,25 @@ pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
 }
 
 /// Has a copy of a disk count as another one, without a vote and without seats: it cannot tell by itself what it has promised since.
-/// Gives the node's id.
+/// A voter's metadata is set aside: if most voters are marked, nobody else has any. Gives the node's id.
 ///
 /// # Errors
 /// A sentence for the operator.
 pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
     let (mut log, identity) = open(io, directory).await?;
-    if log.take_last_image()?.voters.keys().eq([&identity.node_id]) {
+    let image = take_image_of_voter(&mut log, &identity)?;
+    if image.as_ref().is_some_and(|image| image.voters.len() == 1) {
         return Err(io::Error::other("this is the only voter, and nobody else has the metadata: start it as it is"));
     }
-    log.become_other(random_id(&mut || io.random_u64())).await.map(|()| identity.node_id)
+    log.become_other(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
+}
+
+/// The metadata that it has as a voter, or has had as one when it was marked.
+fn take_image_of_voter(log: &mut RaftLog, identity: &Identity) -> io::Result<Option<MetadataImage>> {
+    let has_vote = |image: &MetadataImage| {
+        image.voters.get(&identity.node_id).is_some_and(|voter| voter.directory_id == identity.directory_id)
+    };
+    Ok(log.take_last_image()?.filter(has_vote).or(log.take_image_set_aside()?))
 }
 
 async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {

@@ -22,6 +22,7 @@ use super::voter::Voter;
 use crate::controller::sessions::Sessions;
 use crate::controller::{Controller, ControllerReply};
 use crate::io::{Instant, Io};
+use crate::link::connection::CONNECT_PAUSE;
 use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, Peers};
 use crate::log::metadata_log::COMPACT_AFTER_BYTES;
@@ -31,6 +32,8 @@ use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_i
 const ROUND: Duration = Duration::from_millis(10);
 /// Between two hellos while the node is blank.
 const HELLO_PAUSE: Duration = Duration::from_millis(50);
+/// For so long a blank node listens before it founds a cluster alone: the nodes of one that it was in try again and again.
+const LISTEN_FIRST: Duration = CONNECT_PAUSE.saturating_mul(10);
 /// How often it is said what the node waits for.
 const REMINDER: Duration = Duration::from_secs(5);
 
@@ -89,6 +92,9 @@ impl<'a> Round<'a> {
 
     /// Until the log has a founding.
     pub(super) async fn found(&mut self, log: &mut RaftLog) -> io::Result<()> {
+        if log.kept().founding.is_none() && self.is_listed_alone() {
+            self.listen_first(log).await?;
+        }
         while log.kept().founding.is_none() {
             let (seen, mut welcome) = (self.member.bell.rings(), None);
             if let Some(founder) = &mut self.founder {
@@ -125,6 +131,22 @@ impl<'a> Round<'a> {
             or(self.member.bell.rung_since(seen), self.io.sleep(ROUND)).await;
         }
         Ok(())
+    }
+
+    fn is_listed_alone(&self) -> bool {
+        self.config.controllers.keys().eq([&self.identity.node_id])
+    }
+
+    /// F8: a list of one asks nobody whether it has a cluster already, and that may have grown since.
+    async fn listen_first(&self, log: &mut RaftLog) -> io::Result<()> {
+        self.io.sleep(LISTEN_FIRST).await;
+        let Some(Sender { node_id, cluster_id, .. }) = self.peers.claimant() else { return Ok(()) };
+        // It has sent nothing, and may begin with another list.
+        log.begin_anew(Vec::new()).await?;
+        Err(io::Error::other(format!(
+            "node {node_id} takes this one for a node of cluster {cluster_id}, and its data directory is blank: it would found a second \
+             cluster. If its disk is only not mounted, mount that; if it is lost, name the other voters in --controllers too"
+        )))
     }
 
     /// From then on.
@@ -212,7 +234,7 @@ impl<'a> Round<'a> {
     /// An older copy of a disk has forgotten entries and votes: with it a voter that is behind would be a majority.
     async fn give_up_vote(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
         let (last, node_id) = (log.kept().last_index(), self.identity.node_id);
-        log.become_other(random_id(&mut || self.io.random_u64())).await?;
+        log.become_other(random_id(&mut || self.io.random_u64()), None).await?;
         Err(io::Error::other(format!(
             "this voter had acknowledged entry {lost}, and its log ends at {last}: the data directory is an older copy, and has given up \
              its vote; start with the one that it had, or with this one again and run `corelog cluster replace-disk {node_id}`"
@@ -358,6 +380,12 @@ impl<'a> Round<'a> {
                     "this cluster has finalised level {level} of {feature}, which this version of Corelog does not support; start a \
                      newer one"
                 )));
+            }
+            if self.is_listed_alone() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
+                tracing::warn!(
+                    "--controllers names this node alone; add the other voters before its next start, or a blank disk may found a \
+                     second cluster"
+                );
             }
             let was_registered = self.member.is_registered();
             if image.offset >= self.member.hints.borrow().0 {

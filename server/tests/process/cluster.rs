@@ -260,6 +260,27 @@ fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
 }
 
 #[test]
+fn the_first_node_of_a_grown_cluster_founds_no_second_one_on_a_blank_disk() {
+    let mut cluster = Cluster::new(11, &[0]);
+    (0..3).for_each(|number| cluster.restart(number));
+    cluster.create_topic(&[0, 1, 2]);
+    cluster.produce(0, b"first");
+    cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
+    cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
+    cluster.await_said(0, "add the other voters");
+    cluster.lose_disk(0);
+    cluster.produce(1, b"second");
+    cluster.start(0, &[]);
+    cluster.await_end(0);
+    cluster.await_said(0, "it would found a second cluster");
+
+    cluster.listed = vec![0, 1, 2];
+    cluster.restart(0);
+    cluster.await_voters(1, &["replace-disk", "0"], "[0, 1, 2]");
+    assert_eq!(cluster.values(0), ["first", "second"]);
+}
+
+#[test]
 fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back() {
     let mut cluster = Cluster::of_three(3, &[0, 1, 2]);
     let id = cluster.await_status(0, "a whole cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
@@ -355,6 +376,31 @@ fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
     cluster.await_status(0, "a whole cluster", is_whole);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first", "second"]);
+}
+
+#[test]
+fn a_cluster_whose_voters_are_all_marked_as_restored_still_has_its_metadata() {
+    let mut cluster = Cluster::of_three(12, &[0, 1, 2]);
+    let id = cluster.await_status(0, "a whole cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    (0..3).for_each(|number| cluster.kill(number));
+    let data = [0, 1, 2].map(|number| cluster.folders[number].data().display().to_string());
+    for number in [0, 1, 2, 0] {
+        cluster.run(&["cluster", "mark-restored", &data[number]]).expect("it is stopped");
+    }
+    cluster.start(0, &[]);
+    cluster.await_said(0, "journals are read");
+    cluster.kill(0);
+
+    cluster.run(&["metadata", "force-standalone", &data[0], &format!("--confirm={id}")]).expect("it was a voter");
+    cluster.restart(0);
+    for number in 1..3 {
+        cluster.start(number, &[]);
+        cluster.await_end(number);
+        cluster.start(number, &["--accept-loss"]);
+        cluster.await_ready(number);
+    }
+    elect_uncleanly(&cluster);
+    assert_eq!(cluster.values(0), ["first"]);
 }
 
 #[test]

@@ -79,13 +79,16 @@ impl ProducerMemory {
         self.0.order.borrow_mut().remove(place);
     }
 
-    /// Forgets who was used least recently, as long as there are too many.
+    /// Forgets who was used least recently, as long as there are too many. A follower cannot refuse what its leaders have
+    /// pinned, and keeps a quarter of the memory for others beside that: else it would take each repeated batch for a new one.
     pub(crate) fn keep_to_bound(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
             return;
         }
-        while core.held.borrow().bytes() > core.limit && self.forget_oldest() {}
+        let (room, pinned) = (core.limit / PRODUCER_BYTES, self.0.pinned.get());
+        let least = if pinned > room / 2 { pinned + room / 4 } else { 0 };
+        while core.held.borrow().bytes() > core.limit && self.0.order.borrow().len() > least && self.forget_oldest() {}
     }
 
     /// Forgets at most `most` of those that were silent for `expiration`; whether there may be more of them.
@@ -168,6 +171,11 @@ impl Default for Order {
 impl Order {
     fn at(&mut self, place: Place) -> &mut Entry {
         &mut self.entries[place.0 as usize]
+    }
+
+    /// Pinned ones too.
+    fn len(&self) -> usize {
+        self.entries.len() - self.free.len()
     }
 
     fn oldest(&self) -> Option<&Entry> {

@@ -106,6 +106,19 @@ fn an_open_transaction_is_not_forgotten_and_half_of_the_memory_is_for_them() {
 }
 
 #[test]
+fn transactions_that_larger_leaders_have_opened_leave_room_for_other_producers() {
+    let mut core = Core::new();
+    let mut note = |partition: usize, id, transactional| {
+        let bytes = Core::batch(id, 0, transactional);
+        core.partitions[partition].note(&BatchView::parse(&bytes).expect("it was built"), id);
+    };
+    (0..2 * Core::room()).for_each(|id| note(0, id, true));
+    (0..Core::room()).for_each(|id| note(1, 1_000_000 + id, false));
+    assert_eq!(core.partitions[1].len(), Core::room() as usize / 4);
+    assert!(core.knows(1, 1_000_000 + Core::room() - 1));
+}
+
+#[test]
 fn a_transaction_that_is_open_in_the_checkpoint_is_not_forgotten_before_its_marker_is_in_a_segment() {
     let mut core = Core::new();
     let batch = core.append(0, 3, 0, true);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use engine::link::trust::{self, NODE_NAME, Trust};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
@@ -83,6 +83,7 @@ impl Tls {
             return Ok(false);
         }
         let built = build(stores, &self.peers, &scope)?;
+        self.check_renewal(&built.stores)?;
         built.publish(&self.peers);
         *self.current() = built;
         Ok(true)
@@ -96,6 +97,7 @@ impl Tls {
         let scope = Scope::of(&self.listener, configs);
         let built = Stores::read(&scope).and_then(|stores| build(stores, &self.peers, &scope));
         let new = built.map_err(|why| format!("Failed to load PEM SSL keystore or truststore: {why}"))?.stores;
+        self.check_renewal(&new)?;
         let old = self.current().stores.clone();
         let (old, new) = (Names::of(&old.chain()?[0])?, Names::of(&new.chain()?[0])?);
         if old.subject != new.subject && !scope.is("ssl.allow.dn.changes") {
@@ -111,6 +113,29 @@ impl Tls {
             ));
         }
         Ok(())
+    }
+
+    /// A good certificate does not give way to a bad one. An authority may be given up at any time.
+    fn check_renewal(&self, new: &Stores) -> Result<(), String> {
+        let old = self.current().stores.clone();
+        if old.keys != new.keys && self.check_taken(&old).is_ok() { self.check_taken(new) } else { Ok(()) }
+    }
+
+    /// Whether peers would take that certificate, as far as it can tell. Nodes believe what it believes itself; their connections
+    /// last, so that a wrong one would show only at some later start.
+    fn check_taken(&self, stores: &Stores) -> Result<(), String> {
+        let (chain, now) = (stores.chain()?, UnixTime::now());
+        if Names::of(&chain[0])?.expiry_s < now.as_secs() as i64 {
+            return Err("the new certificate has expired".to_owned());
+        }
+        let Peers::Nodes(_) = self.peers else { return Ok(()) };
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), aws_lc_rs::default_provider().into());
+        verifier.build().map_err(unusable)?.verify_client_cert(&chain[0], &chain[1..], now).map(drop).map_err(|error| {
+            format!(
+                "other nodes would not take the new certificate ({error}); first add its authority to --tls-ca of all"
+            )
+        })
     }
 
     fn current(&self) -> MutexGuard<'_, Built> {

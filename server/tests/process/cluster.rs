@@ -512,6 +512,11 @@ fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
             .expect("it listens");
     client.complete_io(&mut socket).expect("the authority has signed it");
     cluster.await_said(0, "lacks the name corelog-node");
+
+    let node = cluster.of_clients(2).ip();
+    corelog(&certs, &format!("cert other --node {node}")).expect("it makes another authority");
+    fs::rename(path(&format!("other/node-{node}.pem")), path(&format!("node-{node}.pem"))).expect("it is there");
+    cluster.await_said(2, "other nodes would not take the new certificate");
 }
 
 #[test]

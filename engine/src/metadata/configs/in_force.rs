@@ -66,17 +66,20 @@ impl TopicConfig {
     pub(crate) fn resolve(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> TopicConfig {
         let values = Values { own, broker };
         let policy = values.text("cleanup.policy");
+        let compression = codec(values.text("compression.type").trim());
+        // A few kilobytes may unpack to gigabytes. What a topic's owner allows is held to what a request could have brought.
+        let most_bytes = compression.map_or(i32::MAX, |_| broker.number("socket.request.max.bytes") as i32);
         TopicConfig {
             delete: list(&policy).any(|element| element == "delete"),
             compact: list(&policy).any(|element| element == "compact"),
-            compression: codec(values.text("compression.type").trim()),
+            compression,
             compression_gzip_level: values.int("compression.gzip.level"),
             compression_lz4_level: values.int("compression.lz4.level"),
             compression_zstd_level: values.int("compression.zstd.level"),
             log_append_time: values.text("message.timestamp.type").trim() == "LogAppendTime",
             message_timestamp_before_max_ms: values.long("message.timestamp.before.max.ms"),
             message_timestamp_after_max_ms: values.long("message.timestamp.after.max.ms"),
-            max_message_bytes: values.int("max.message.bytes"),
+            max_message_bytes: values.int("max.message.bytes").min(most_bytes),
             segment_bytes: values.int("segment.bytes"),
             segment_index_bytes: values.int("segment.index.bytes"),
             segment_ms: values.long("segment.ms"),
@@ -187,5 +190,12 @@ mod tests {
         assert_eq!((config.retention_ms, config.retention_bytes), (604_800_000, -1));
         assert_eq!(config.message_timestamp_after_max_ms, 3_600_000);
         assert_eq!(config.max_compaction_lag_ms, i64::MAX);
+    }
+
+    #[test]
+    fn no_batch_is_unpacked_to_more_than_a_request_may_have() {
+        let own = [("max.message.bytes", "2147483647"), ("compression.type", "uncompressed")];
+        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        assert_eq!(TopicConfig::resolve(&own, &BrokerValues::default()).max_message_bytes, 100 << 20);
     }
 }

@@ -47,6 +47,11 @@ impl Lateness {
         }
     }
 
+    /// Whether it has owed something for twice as long as the leader waits: it is not slow, it stands.
+    pub(super) fn is_stuck(&self, now: Instant, patience: Patience) -> bool {
+        self.owed.is_some_and(|(_, since)| now.since(since) > 2 * patience.lag)
+    }
+
     /// Whether it has owed something for longer than the leader waits, or has been slow for as long.
     pub(super) fn is_late(&self, now: Instant, patience: Patience) -> bool {
         let is_slow = |(since, last, count): (Instant, Instant, u32)| {

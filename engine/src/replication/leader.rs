@@ -382,7 +382,9 @@ impl Leader {
             // R19: as a leader it would show again what was deleted.
             let has_all = it.durable_end >= Some(if planted!(ExpandBehindAll) { 0 } else { needed });
             let has_caught_up = it.durable_start >= start && has_all && !it.is_late(now, patience);
-            !it.is_hindered && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
+            // Producers that waited for it would keep the memory of requests from those of other topics.
+            let takes_nothing = it.is_hindered || it.lateness.is_stuck(now, patience);
+            !takes_nothing && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
         };
         let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
         // Slowness alone does not take the ISR below its minimum: then nothing at all would be committed.

@@ -117,9 +117,20 @@ fn a_slow_follower_leaves_the_isr_but_not_below_its_minimum() {
     cluster.produce(1, 0);
     cluster.run_for(PATIENCE.lag - ms(50));
     assert_eq!(cluster.state(0).isr, [1, 2, 3]);
-    cluster.run_for(ms(5_000));
+    cluster.run_for(PATIENCE.lag - ms(50));
     assert_eq!(cluster.state(0).isr, [1, 3]);
     // Who can take its place does.
+    cluster.broker_mut(2).troubles = Default::default();
+    cluster.wait_for_isr(&[1, 2]);
+    cluster.commit(1);
+}
+
+#[test]
+fn a_follower_that_stands_leaves_the_isr_below_its_minimum_too() {
+    let mut cluster = cluster(2, 2);
+    cluster.broker_mut(2).troubles.stalled_disk = cluster.now() + ms(FOR_EVER);
+    cluster.produce(1, 0);
+    cluster.wait_for("a short ISR", 3 * PATIENCE.lag, |it| it.state(0).isr == [1]);
     cluster.broker_mut(2).troubles = Default::default();
     cluster.wait_for_isr(&[1, 2]);
     cluster.commit(1);

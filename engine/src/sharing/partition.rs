@@ -89,8 +89,8 @@ pub(crate) struct Fetched<'a> {
     pub offset: i64,
     /// The batches that were found, in order.
     pub batches: &'a [Span],
-    /// Those of them that an aborted transaction wrote; empty unless only committed records are given out.
-    pub aborted: &'a [Span],
+    /// Those of them that no member gets: markers, and what aborted transactions wrote if only committed records are given out.
+    pub hidden: &'a [Span],
     /// The most records that the member takes; a batch of the log is not cut for it.
     pub max_records: i64,
     /// How many records a run of acquired records should have at most.
@@ -309,11 +309,11 @@ impl SharePartition {
         if !acquired.is_empty() {
             self.expects(lock.deadline_ms);
         }
-        for aborted in fetched.aborted {
-            self.archive_acquired(*aborted);
+        for hidden in fetched.hidden {
+            self.archive_acquired(*hidden);
         }
         self.advance();
-        without(acquired, fetched.aborted)
+        without(acquired, fetched.hidden)
     }
 
     /// What of a range may be given out, in order.
@@ -447,7 +447,7 @@ impl SharePartition {
         }
     }
 
-    /// Records that were just acquired turn out to be of an aborted transaction.
+    /// Records that were just acquired turn out to be for no member.
     fn archive_acquired(&mut self, range: Span) {
         for first in self.overlapping(range) {
             let piece = &self.pieces[&first];

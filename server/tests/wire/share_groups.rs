@@ -608,9 +608,9 @@ fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
         }
         let mut member = Member::join(&io, address, 1, topic).await;
         // 2 to 4 were aborted, 5 and 9 are the markers.
-        let got = member.fetch_all(&[0], 7).await;
+        let got = member.fetch_all(&[0], 5).await;
         let offsets: BTreeSet<i64> = got.iter().flat_map(|(_, first, last, _)| *first..=*last).collect();
-        assert_eq!(offsets, [0, 1, 5, 6, 7, 8, 9].into(), "{got:?}");
+        assert_eq!(offsets, [0, 1, 6, 7, 8].into(), "{got:?}");
     });
 }
 

@@ -159,7 +159,7 @@ impl Shard {
         let fetched = Fetched {
             offset: found.offset,
             batches: &found.batches,
-            aborted: &found.aborted,
+            hidden: &found.hidden,
             max_records,
             batch_size: wanted.batch_size,
             connection: wanted.connection,
@@ -229,15 +229,15 @@ struct Found {
     has_more: bool,
     records: Vec<Bytes>,
     batches: Vec<Span>,
-    aborted: Vec<Span>,
+    hidden: Vec<Span>,
 }
 
 impl Found {
     fn new((load, offset): (u64, i64), read: ReadPart, visible_end: i64) -> Found {
         let views = || read.records.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok);
-        let aborted = aborted(views(), &read.aborted_transactions);
+        let hidden = hidden(views(), &read.aborted_transactions);
         let batches: Vec<Span> = views().map(|batch| span(&batch)).collect();
-        let found = Found { load, offset, has_more: false, batches, aborted, records: read.records };
+        let found = Found { load, offset, has_more: false, batches, hidden, records: read.records };
         Found { has_more: found.end_offset() < visible_end, ..found }
     }
 
@@ -255,8 +255,10 @@ fn span(batch: &BatchView<'_>) -> Span {
     Span { first: batch.base_offset(), last: batch.last_offset() }
 }
 
-/// The batches that aborted transactions wrote; those are (producer id, first offset).
-fn aborted<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
+/// Markers, and the batches that aborted transactions wrote; those are (producer id, first offset).
+///
+/// Kafka gives markers out. librdkafka does not acknowledge one that comes alone, and the partition stands until it has had all its deliveries.
+fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
     let mut to_come: Vec<(i64, i64)> = transactions.to_vec();
     to_come.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
     let mut open = BTreeSet::new();
@@ -269,6 +271,7 @@ fn aborted<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64,
             if matches!(control::parse_marker(&batch), Ok(Some(marker)) if !marker.committed) {
                 open.remove(&batch.producer_id());
             }
+            found.push(span(&batch));
         } else if batch.attributes().is_transactional() && open.contains(&batch.producer_id()) {
             found.push(span(&batch));
         }
@@ -333,9 +336,9 @@ mod tests {
         ]
         .concat();
         let views = || batches(&log).map_while(Result::ok);
-        let found = aborted(views(), &[(7, 0), (8, 6)]);
-        assert_eq!(found, [Span { first: 0, last: 4 }, Span { first: 6, last: 7 }]);
-        assert_eq!(aborted(views(), &[]), []);
+        let firsts = |transactions| hidden(views(), transactions).iter().map(|span| span.first).collect::<Vec<_>>();
+        assert_eq!(firsts(&[(7, 0), (8, 6)]), [0, 6, 8, 12, 13]);
+        assert_eq!(firsts(&[]), [8, 12, 13]);
     }
 
     #[test]

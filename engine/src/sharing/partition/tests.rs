@@ -23,7 +23,7 @@ fn acquire_as(
     max_records: i64,
 ) -> Vec<(i64, i64, i16)> {
     let (offset, batches) = (state.next_fetch_offset(), spans(batches));
-    let fetched = Fetched { offset, batches: &batches, aborted: &[], max_records, batch_size: 100, connection: 7 };
+    let fetched = Fetched { offset, batches: &batches, hidden: &[], max_records, batch_size: 100, connection: 7 };
     let acquired = state.acquire(now_ms, member, &RULES, &fetched);
     acquired.iter().map(|run| (run.span.first, run.span.last, run.deliveries)).collect()
 }
@@ -161,13 +161,13 @@ fn acknowledgements_of_what_was_never_given_out_change_nothing() {
 fn most_records_end_with_a_batch_and_batches_are_grouped() {
     let mut state = new();
     let log = spans(&[(0, 4), (5, 9), (10, 14), (15, 19)]);
-    let fetched = Fetched { offset: 0, batches: &log, aborted: &[], max_records: 7, batch_size: 5, connection: 7 };
+    let fetched = Fetched { offset: 0, batches: &log, hidden: &[], max_records: 7, batch_size: 5, connection: 7 };
     let acquired = state.acquire(0, "m", &RULES, &fetched);
     let got: Vec<_> = acquired.iter().map(|run| run.span).collect();
     assert_eq!(got, spans(&[(0, 4), (5, 9)]));
     assert_eq!(state.next_fetch_offset(), 10);
     let fetched =
-        Fetched { offset: 10, batches: &log[2..], aborted: &[], max_records: 100, batch_size: 100, connection: 7 };
+        Fetched { offset: 10, batches: &log[2..], hidden: &[], max_records: 100, batch_size: 100, connection: 7 };
     assert_eq!(state.acquire(0, "m", &RULES, &fetched).len(), 1);
     let fetched = Fetched { max_records: 0, ..fetched };
     assert_eq!(state.acquire(0, "m", &RULES, &fetched), []);
@@ -232,14 +232,14 @@ fn aborted_records_are_given_up_at_once() {
     let log = spans(&[(0, 4), (5, 9), (10, 10), (11, 14)]);
     let aborted = spans(&[(0, 4), (5, 9)]);
     let fetched =
-        Fetched { offset: 0, batches: &log, aborted: &aborted[1..], max_records: 100, batch_size: 100, connection: 7 };
+        Fetched { offset: 0, batches: &log, hidden: &aborted[1..], max_records: 100, batch_size: 100, connection: 7 };
     let acquired = state.acquire(0, "m", &RULES, &fetched);
     let got: Vec<_> = acquired.iter().map(|run| run.span).collect();
     assert_eq!(got, spans(&[(0, 4), (10, 14)]));
     acknowledge(&mut state, 0, 4, &[1]);
     assert_eq!(state.start, 10);
     let mut state = new();
-    let fetched = Fetched { batches: &log[..2], aborted: &aborted, ..fetched };
+    let fetched = Fetched { batches: &log[..2], hidden: &aborted, ..fetched };
     assert_eq!(state.acquire(0, "m", &RULES, &fetched), []);
     assert_eq!(state.start, 10, "nobody will ever acknowledge them");
 }
@@ -269,7 +269,7 @@ fn no_record_is_in_two_hands() {
                     let fetched = Fetched {
                         offset,
                         batches,
-                        aborted: &[],
+                        hidden: &[],
                         max_records: 1 + random(12),
                         batch_size: 1 + random(8),
                         connection: 7,
@@ -333,7 +333,7 @@ fn what_a_member_got_by_another_connection_stays_its_own() {
     let give = |state: &mut SharePartition, first, connection| {
         let batches = spans(&[(first, first + 4)]);
         let fetched =
-            Fetched { offset: first, batches: &batches, aborted: &[], max_records: 5, batch_size: 5, connection };
+            Fetched { offset: first, batches: &batches, hidden: &[], max_records: 5, batch_size: 5, connection };
         assert_eq!(state.acquire(0, "m", &RULES, &fetched).len(), 1);
     };
     give(&mut state, 0, 1);

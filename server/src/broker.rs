@@ -34,6 +34,7 @@ use crate::quota::{Accounts, QuotaManager};
 use crate::security::audit::Audit;
 use crate::security::lobby::Lobby;
 use crate::security::node::Security;
+use crate::unpacking::Half;
 
 /// What the node is told at its start; the cores share it.
 pub struct BrokerConfig {
@@ -94,6 +95,10 @@ pub struct Broker {
     pub stopping: Bell,
     /// Rings when somebody waits for the memory of answers.
     pub wants_room: Bell,
+    /// What large ListOffsets and DeleteRecords are unpacked into: they wait for logs, as long as a topic's owner likes.
+    pub unpacked_for_logs: Half,
+    /// What other large requests are.
+    pub unpacked: Half,
 }
 
 /// Configs that change only by a restart, read once.
@@ -168,6 +173,8 @@ impl Broker {
             quotas,
             stopping: Bell::default(),
             wants_room: Bell::default(),
+            unpacked_for_logs: Half::default(),
+            unpacked: Half::default(),
         })
     }
 

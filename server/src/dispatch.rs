@@ -20,6 +20,7 @@ use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp, memory_of, reserve_now};
 use crate::handlers::{self, produce};
 use crate::memory::{until_written, wait_for_memory, with_memory};
+use crate::unpacking::Part;
 use crate::{changes, limits};
 
 /// A request that has started.
@@ -94,8 +95,9 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
     if call.api.changes_the_cluster() {
         changes::catch_up(broker, &call).await;
     }
-    let held = room_to_unpack(broker, &call).await?;
+    let (part, held) = room_to_unpack(broker, &call).await?.unzip();
     let mut answer = serve_timed(broker, &call).await?;
+    drop(part);
     if let Some(mut held) = held {
         held.shrink_to(held.bytes().min(answer.memory));
         answer.held.get_or_insert(held);
@@ -128,13 +130,19 @@ async fn reserve(broker: &Broker, call: &Call, class: Memory, bytes: usize) -> R
 }
 
 /// Memory for what a request that is not small is unpacked into, and for its answer: of those that take the most there
-/// is one at a time.
-async fn room_to_unpack(broker: &Broker, call: &Call) -> Result<Option<Reservation>, HangUp> {
+/// is one at a time of each kind.
+async fn room_to_unpack<'b>(broker: &'b Broker, call: &Call) -> Result<Option<(Part<'b>, Reservation)>, HangUp> {
     if call.size() <= if call.api.waits_unpacked() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST } {
         return Ok(None);
     }
-    let bytes = (call.size() * limits::UNPACKED_FACTOR).min(broker.core.accounts().limit(Memory::Answers));
-    reserve(broker, call, Memory::Answers, bytes).await.map(Some)
+    let half = match call.api_key {
+        ApiKey::ListOffsets | ApiKey::DeleteRecords => &broker.unpacked_for_logs,
+        _ => &broker.unpacked,
+    };
+    let part =
+        half.take(&broker.core, &call.client, call.size() * limits::UNPACKED_FACTOR).await.ok_or(HangUp::Gone)?;
+    let held = reserve(broker, call, Memory::Answers, part.bytes).await?;
+    Ok(Some((part, held)))
 }
 
 /// As above for Produce, Fetch and group requests, but only if they name very many things. The memory is of a class of its own,

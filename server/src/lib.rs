@@ -45,3 +45,4 @@ pub mod quota;
 pub mod renewal;
 pub mod run;
 pub mod security;
+pub mod unpacking;

@@ -74,12 +74,12 @@ impl<T> Future for Receiver<T> {
 
 /// Lets tasks do something one after another, in the order in which they come.
 #[derive(Default)]
-pub(crate) struct Line(RefCell<Option<Receiver<()>>>);
+pub struct Line(RefCell<Option<Receiver<()>>>);
 
 impl Line {
     /// Waits for the task before; the next one waits until what this gives is dropped. A task that gives up waiting lets the next
     /// one in early, so a line bounds a cost and guards no state.
-    pub(crate) async fn turn(&self) -> Sender<()> {
+    pub async fn turn(&self) -> Sender<()> {
         let (turn, ended) = oneshot();
         if let Some(before) = self.0.replace(Some(ended)) {
             before.await;

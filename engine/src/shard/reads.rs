@@ -2,6 +2,7 @@
 
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 
 use crate::io::Pace;
 use crate::log::drain::SharedLog;
@@ -15,6 +16,10 @@ use super::purgatory::PendingAwait;
 
 /// After so many partitions of which not one batch fitted a read is over.
 const MISSES: usize = 4;
+
+/// A core looks up one request's offsets for so long, and its client asks for the rest again. To find a time unpacks a batch, which may be
+/// a thousand times its size, and others wait for their turn meanwhile.
+const LIST_OFFSETS_TIME: Duration = Duration::from_secs(5);
 
 impl Shard {
     pub(super) async fn wait_for_news(&self, wait: Await, pending: &Rc<PendingAwait>) {
@@ -135,10 +140,15 @@ impl Shard {
 
     pub(super) async fn list_offsets(&self, parts: Vec<ListOffset>) -> Vec<ListedOffset> {
         let mut listed = Vec::with_capacity(parts.len());
-        let pace = Pace::new(&self.io);
+        let (pace, until) = (Pace::new(&self.io), self.io.now() + LIST_OFFSETS_TIME);
         for part in &parts {
             pace.spend(1).await;
-            listed.push(self.list_offset(part).await);
+            listed.push(match self.io.now() < until {
+                true => self.list_offset(part).await,
+                false => {
+                    ListedOffset { error: ErrorCode::RequestTimedOut, timestamp: -1, offset: -1, leader_epoch: -1 }
+                }
+            });
         }
         listed
     }

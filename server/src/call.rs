@@ -61,6 +61,9 @@ pub enum HangUp {
     /// No answer reaches its client, which has waited for memory.
     #[error("its client is gone")]
     Gone,
+    /// See [`engine::node::Core::is_left_behind`].
+    #[error("this broker's metadata are old, and it gets no newer ones: its clients are to ask another")]
+    LeftBehind,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
@@ -74,7 +77,7 @@ impl HangUp {
             HangUp::NamesTooMany(_) => refusals.size.add(1),
             HangUp::Malformed(_) => refusals.malformed.add(1),
             HangUp::NotServed { .. } => refusals.not_served.add(1),
-            HangUp::Answer(_) | HangUp::Stopping => refusals.unanswerable.add(1),
+            HangUp::Answer(_) | HangUp::LeftBehind | HangUp::Stopping => refusals.unanswerable.add(1),
         }
     }
 }

@@ -250,6 +250,12 @@ impl Core {
         self.config().cluster.is_some() && self.shard().is_isolated()
     }
 
+    /// Whether other brokers have shown this core that its metadata are old, and it gets no newer ones: its disk hangs, or it does not
+    /// reach the controller.
+    pub fn is_left_behind(&self) -> bool {
+        self.config().cluster.is_some() && self.shard().is_left_behind()
+    }
+
     /// If a connection with another broker has just ended, waits until the metadata have that one fenced, or for `longest`.
     pub async fn after_failover(&self, longest: Duration) {
         let until = self.io().now() + longest;

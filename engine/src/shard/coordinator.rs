@@ -427,6 +427,9 @@ impl Shard {
                 self.coordinators.tick_at.set(now_ms + ROOM_RETRY.as_millis() as u64);
                 self.house.bell.ring();
             }
+            if !self.takes_own_appends() {
+                self.note_hindered(id);
+            }
             self.decide(id, None, None, has_room, Machine::tick).await;
         }
     }

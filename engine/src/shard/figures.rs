@@ -45,6 +45,6 @@ impl Shard {
         stats.accounts[Memory::TailCache as usize].set(self.tails.cache.borrow().bytes() as i64);
         stats.accounts[Memory::Undrained as usize].set(self.tails.undrained.bytes() as i64);
         stats.journal.files.set(self.journal.files_in_use() as i64);
-        stats.is_unready.set(i64::from(!self.takes_appends() || self.data_dirs.are_full()));
+        stats.is_unready.set(i64::from(!self.takes_appends() || self.data_dirs.are_full() || self.is_left_behind()));
     }
 }

@@ -10,6 +10,7 @@ mod questions;
 pub(super) mod repairs;
 mod sending;
 mod taking;
+mod throttles;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,8 @@ use crate::replication::{LogView, Metadata, Patience, Process, Replica};
 use links::{Link, Upstream};
 use mending::Mending;
 use repairs::Repairs;
-use sending::{Outlet, Passed, Throttles};
+use sending::{Outlet, Passed};
+use throttles::{ThrottledReplicas, Throttles};
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
 const TICK: Duration = Duration::from_millis(50);
@@ -51,6 +53,8 @@ pub(crate) struct Cluster {
     upstreams: RefCell<BTreeMap<(i32, usize), Rc<Upstream>>>,
     /// The process of each broker with which a connection has last ended, and when.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
+    /// The offset of the image in which it led a partition, when a follower has last known better.
+    outdated_image: Cell<Option<i64>>,
     /// Leaders that are looked at with the next tick.
     restless: RefCell<BTreeSet<PartitionId>>,
     restless_bell: Bell,
@@ -59,6 +63,7 @@ pub(crate) struct Cluster {
     isr_bell: Bell,
     /// For replicas that this broker throttles as their leader.
     throttled: Cell<Passed>,
+    throttled_replicas: RefCell<ThrottledReplicas>,
     repairs: Repairs,
 }
 
@@ -101,11 +106,13 @@ impl Cluster {
             links: RefCell::default(),
             upstreams: RefCell::default(),
             lost: RefCell::default(),
+            outdated_image: Cell::default(),
             restless: RefCell::default(),
             restless_bell: Bell::default(),
             isr_changes: RefCell::default(),
             isr_bell: Bell::default(),
             throttled: Cell::default(),
+            throttled_replicas: RefCell::default(),
             repairs: Repairs::default(),
         }
     }
@@ -236,11 +243,9 @@ impl Shard {
         }
         it.is_held = state.replicas.contains(&own);
         let followers = state.replicas.iter().filter(|broker| **broker != own && it.replica.leads());
-        let throttles = |broker: i32| Throttles {
-            of_leader: !state.isr.contains(&broker)
-                && is_listed(topic, "leader.replication.throttled.replicas", id.partition, own),
-            of_follower: !state.isr.contains(&broker)
-                && is_listed(topic, "follower.replication.throttled.replicas", id.partition, broker),
+        let throttles = |broker: i32| match state.isr.contains(&broker) {
+            true => Throttles::default(),
+            false => cluster.throttled_replicas.borrow_mut().of(topic, id.partition, own, broker),
         };
         let link = |broker: &i32| Some(Outlet::new(self.link_for(image, *broker, id)?, throttles(*broker)));
         it.followers = followers.filter_map(link).collect();
@@ -285,7 +290,7 @@ impl Shard {
         self.follow_up(partition);
     }
 
-    /// A producer was refused because of this broker's disk: another replica may do better.
+    /// A producer, a coordinator or a marker was refused because of this broker's disk: another replica may do better.
     pub(super) fn note_hindered(&self, id: PartitionId) {
         if self.with_replica(id, |it, log| it.replica.on_hindered(self.io.now(), log)).is_some() {
             self.cluster().watch(id);
@@ -341,6 +346,14 @@ impl Shard {
         }
     }
 
+    /// See [`crate::node::Core::is_left_behind`].
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| {
+            cluster.outdated_image.get() == Some(self.image().offset)
+                && !cluster.presence.contacts.borrow().has_controller(self.io.now())
+        })
+    }
+
     /// The controller has answered a heartbeat; see [`Contacts::on_heartbeat_answered`].
     pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().presence.contacts.borrow_mut().on_heartbeat_answered(sent, unconfirmed);
@@ -393,13 +406,6 @@ impl Shard {
             self.with_replica(id, |it, _| it.replica.on_isr_change_refused(change));
         }
     }
-}
-
-/// Whether that config of the topic names the replica.
-fn is_listed(topic: &Topic, config: &str, partition: i32, broker: i32) -> bool {
-    let names_it =
-        |list: &String| list.split(',').any(|it| it.trim() == "*" || it.trim() == format!("{partition}:{broker}"));
-    topic.configs.get(config).is_some_and(names_it)
 }
 
 /// An unclean leader's log is all that there is, however far it had come with another's.

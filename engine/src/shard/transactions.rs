@@ -68,7 +68,9 @@ impl Shard {
     /// Gives what its answer waits for.
     async fn append_marker(&self, part: &MarkerPart) -> Result<Awaited, ErrorCode> {
         loop {
+            self.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
             if !self.takes_own_appends() {
+                self.note_hindered(part.id);
                 return Err(ErrorCode::KafkaStorageError);
             }
             if self.coordinators.is_appending(part.id) {
@@ -78,7 +80,9 @@ impl Shard {
             if self.journal.has_room(MARKER_SIZE) {
                 break;
             }
-            self.wait_for_room(MARKER_SIZE, self.io.now() + MARKER_ROOM_WAIT).await;
+            if !self.wait_for_room(MARKER_SIZE, self.io.now() + MARKER_ROOM_WAIT).await {
+                self.note_hindered(part.id);
+            }
         }
         let mut partitions = self.partitions.borrow_mut();
         let partition = partitions.get_mut(&part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;

@@ -43,9 +43,13 @@ const PARTITIONS_PER_COST: usize = 8;
 /// Brokers and topics; topics that are not there are made, if the client and the broker allow it.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request cannot be read, or this broker knows that its answer would be wrong.
 pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: MetadataRequest<'_> = call.decode()?;
+    // Clients keep asking a broker that answers, whatever it says.
+    if broker.core.is_left_behind() {
+        return Err(HangUp::LeftBehind);
+    }
     broker.core.after_failover(crate::limits::METADATA_HOLD).await;
     let image = broker.image();
     let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use super::faults::{Coverage, FaultClass};
 use super::pages::{FileData, Landing, PAGE, SECTOR};
 use super::random::Random;
-use crate::io::{DirEntry, DiskSpace, OpenMode};
+use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
 const ROOT: u64 = 0;
 /// Below so many files nothing is swept.
@@ -95,6 +95,8 @@ pub(super) struct Disk {
     sweep_at: usize,
     /// How long the removal of a file takes for each byte, in nanoseconds.
     pub(super) removal_ns: u64,
+    /// No operation ends before then.
+    pub(super) hangs_until: Instant,
     /// How many operations there have been.
     pub(super) operations: u64,
     /// Which of them fail, and with what.
@@ -124,6 +126,7 @@ impl Disk {
             filesystems: vec![Filesystem { capacity: 1 << 40, used: 0 }],
             sweep_at: SWEEP_SLACK,
             removal_ns: 0,
+            hangs_until: Instant::default(),
             operations: 0,
             planned: None,
             stuck: Vec::new(),

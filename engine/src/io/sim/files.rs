@@ -280,7 +280,8 @@ impl Sim {
             operations.insert(id, DiskOperation { node, on, planned });
             (id, removal_ns)
         };
-        let delay = self.disk_delay(node) + removal_ns;
+        let hang_ns = self.disks.borrow()[node].hangs_until.0.saturating_sub(self.now());
+        let delay = self.disk_delay(node) + removal_ns + hang_ns;
         self.schedule(delay, Event::Disk(id));
     }
 

@@ -189,6 +189,11 @@ impl World {
         self.0.disks.borrow_mut()[node.0].removal_ns = nanoseconds;
     }
 
+    /// Has all that the node asks of its disks from now on wait until `duration` is over.
+    pub fn hang_disks(&self, node: NodeId, duration: Duration) {
+        self.0.disks.borrow_mut()[node.0].hangs_until = self.now() + duration;
+    }
+
     /// The most files that the node's process, or the last one, has had open at the same time.
     pub fn most_open_files(&self, node: NodeId) -> usize {
         self.0.disks.borrow()[node.0].most_open_files

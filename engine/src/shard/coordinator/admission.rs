@@ -97,6 +97,9 @@ impl Shard {
         let until = *asked.waits_until.get_or_insert(now + ROOM_WAIT);
         if now >= until || coordinators.is_starved.get() || !self.takes_own_appends() {
             self.house.bell.ring();
+            if !has_room {
+                self.note_hindered(asked.id);
+            }
             return Some((asked, has_room));
         }
         coordinators.without_room.push(asked);

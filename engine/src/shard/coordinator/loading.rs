@@ -7,7 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Input, Seat, State, config_of};
+use super::{Input, Seat, State, class_of, config_of};
 use crate::coordinator::{Kind, Machine, Producer};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
@@ -66,6 +66,15 @@ impl Shard {
         if let Some(seat) = self.coordinators.seats.borrow_mut().get_mut(&id) {
             seat.held.hold(machine.memory_bytes());
             seat.state = State::Active(machine);
+        }
+        let (used, limit) = (self.accounts.used(class_of(kind)), self.accounts.limit(class_of(kind)));
+        if used > limit {
+            tracing::warn!(
+                partition = %id,
+                used,
+                limit,
+                "coordinators have loaded more than --memory leaves them, and take nothing new: give this broker as much as the one that wrote it"
+            );
         }
         self.coordinators.push(Input::TopicsChanged(id, None));
     }

@@ -18,7 +18,7 @@ use super::questions::{Question, Verdict};
 use super::sending::Passed;
 use super::{Cluster, process_of};
 use crate::io::local::{self, Bell};
-use crate::io::{Class, Pace, Stream};
+use crate::io::{Class, Instant, Pace, Stream};
 use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
@@ -121,6 +121,8 @@ pub(super) struct Upstream {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
+    /// Until then its appends do not wait for room: one has in vain, and all that comes behind them would wait too.
+    pub hurries_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
     answers: RefCell<Vec<(PartitionId, Answer)>>,
@@ -186,11 +188,13 @@ impl Shard {
         Some(link)
     }
 
-    /// Has the links lead to the processes that the image names.
+    /// Has the links lead to the processes that the image names. One with questions to a fenced broker begins anew: that may live
+    /// and never answer, and others lead by now.
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
-            if link.target.replace(target.clone()) != target {
+            let asks_in_vain = image.is_fenced(*broker) && !link.asked.borrow().is_empty();
+            if link.target.replace(target.clone()) != target || asks_in_vain {
                 link.retargeted.ring();
             }
             target.is_some()
@@ -355,9 +359,9 @@ impl Shard {
     /// Serves a connection that a shard of another broker has opened, until it ends.
     pub(crate) async fn serve_upstream(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
         let (cluster, stream, key) = (self.cluster(), Closing(stream), (from.node_id, route.from as usize));
-        let (outbox, answers, bell) = Default::default();
+        let (hurries_until, is_replaced, outbox, answers, bell) = Default::default();
         let stats = self.io.stats().replication.peer(from.node_id);
-        let upstream = Rc::new(Upstream { from, route, stats, is_replaced: Cell::new(false), outbox, answers, bell });
+        let upstream = Rc::new(Upstream { from, route, stats, hurries_until, is_replaced, outbox, answers, bell });
         cluster.upstreams.borrow_mut().insert(key, upstream.clone()).into_iter().for_each(|older| older.end());
         let write = upstream.outbox.write_to(&self.io, &stream.0, || cluster.own);
         let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;

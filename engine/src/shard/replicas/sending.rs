@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::links::{Frame, Link};
+use super::throttles::Throttles;
 use super::view;
 use crate::io::{BYTES_PER_COST, Instant, Pace};
 use crate::log::PartitionId;
@@ -58,13 +59,6 @@ impl Drop for Outlet {
     fn drop(&mut self) {
         self.count_lag(0);
     }
-}
-
-/// Whose rates a follower that is not in sync is held to (KIP-73).
-#[derive(Clone, Copy)]
-pub(super) struct Throttles {
-    pub of_leader: bool,
-    pub of_follower: bool,
 }
 
 /// The piece that a throttle has let pass last.
@@ -226,7 +220,12 @@ impl Shard {
     /// Takes what a follower says.
     pub(super) fn take_answer(&self, link: &Link, from: Process, id: PartitionId, answer: &Answer) {
         let patience = self.cluster().patience;
-        self.with_replica(id, |it, log| it.replica.on_answer(self.io.now(), from, answer, log, patience));
+        self.with_replica(id, |it, log| {
+            if matches!(answer, Answer::Fenced(epoch) if *epoch > it.replica.epoch()) {
+                self.cluster().outdated_image.set(Some(self.image().offset));
+            }
+            it.replica.on_answer(self.io.now(), from, answer, log, patience);
+        });
         if matches!(answer, Answer::Mismatch(..)) {
             link.due.push(id);
         }

@@ -41,16 +41,20 @@ impl Shard {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         upstream.stats.received_bytes.add(bytes as u64);
         pace.spend(1 + bytes / BYTES_PER_COST).await;
-        let deadline = self.io.now() + self.cluster().patience.retry;
+        let patience = self.cluster().patience.retry;
+        let deadline = self.io.now() + patience;
         loop {
             match self.judge_append(upstream, id, append, chunks) {
                 Next::Done => return,
                 Next::Again => {}
                 Next::Answer(answer) => return upstream.answer(id, answer),
+                Next::Wait(_) if self.io.now() < upstream.hurries_until.get() => {
+                    return upstream.answer(id, append.refused(Hindrance::NotReady));
+                }
                 Next::Wait(size) => match self.wait_for_all(id, size, deadline).await {
                     Ok(()) => {}
                     // It is only slow, which its leader judges.
-                    Err(ErrorCode::RequestTimedOut) => return upstream.answer(id, append.refused(Hindrance::NotReady)),
+                    Err(ErrorCode::RequestTimedOut) => upstream.hurries_until.set(self.io.now() + patience),
                     Err(_) => return upstream.answer(id, append.refused(Hindrance::Storage)),
                 },
             }

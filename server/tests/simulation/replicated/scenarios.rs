@@ -9,6 +9,7 @@ use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
+use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
 
 use super::atomic::Writer;
@@ -91,6 +92,71 @@ fn a_leader_whose_disk_is_full_hands_over() {
             broker.give_room();
             cluster.world.run_for(ms(15_000));
         }
+    });
+}
+
+#[test]
+fn a_coordinator_whose_disk_is_full_hands_over() {
+    // Each record has the id: they soon take the memory that is kept for such on a full disk.
+    let id = "long".repeat(8_000);
+    let prepare = |cluster: &Cluster, clients: &Clients| {
+        cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
+        clients.stop();
+    };
+    live(1, 3, &[Topic::Kept], prepare, |cluster, clients, nemesis| {
+        let record_unless_at = |excluded: i32| {
+            let (clients, id) = (clients.clone(), id.clone());
+            cluster.world.block_on(cluster.clients, move |io| async move {
+                let (mut router, until) = (clients.router(io.clone(), 0), io.now() + ms(30_000));
+                while io.now() < until {
+                    match init_producer_id(&mut router, &id).await {
+                        Some(coordinator) if coordinator != excluded => return Some(coordinator),
+                        _ => router.back_off().await,
+                    }
+                }
+                None
+            })
+        };
+        let first = record_unless_at(-1).expect("all is well");
+        let full = cluster.brokers().iter().find(|it| it.node_id == first).expect("it is one of them");
+        full.fill_disks(None, 0);
+        assert!(record_unless_at(first).is_some(), "{}", nemesis.state());
+        full.give_room();
+    });
+}
+
+/// Gives the coordinator that has recorded it.
+async fn init_producer_id(router: &mut Router, id: &str) -> Option<i32> {
+    let coordinator = router.coordinator(1, id).await.ok()?;
+    let request = InitProducerIdRequest {
+        transactional_id: Some(id.to_owned().into()),
+        transaction_timeout_ms: 20_000,
+        ..Default::default()
+    };
+    let told: InitProducerIdResponse = router.ask(coordinator, request, 2).await.ok()?.message();
+    (told.error_code == 0).then_some(coordinator)
+}
+
+#[test]
+fn a_broker_whose_disk_hangs_sends_clients_elsewhere_once_others_lead() {
+    with_three(3, &[Topic::Kept], |cluster, clients, nemesis| {
+        let leader_by = |asked: i32| {
+            let clients = clients.clone();
+            cluster.world.block_on(cluster.clients, move |io| async move {
+                let mut router = clients.router(io, 0);
+                router.refresh_from(asked).await.and_then(|()| router.of(KEPT)).ok().map(|shown| shown.leader)
+            })
+        };
+        let leader = leader_by(1).expect("all is well");
+        let hung = cluster.brokers().iter().find(|it| it.node_id == leader).expect("it is one of them");
+        let is_ready = || hung.stats().iter().all(|core| core.is_unready.get() == 0);
+        cluster.world.hang_disks(hung.broker, ms(20_000));
+        cluster.world.run_for(ms(12_000));
+        assert!(!is_ready(), "{}", nemesis.state());
+        // Connections are dealt out to its cores, and the one that has led knows.
+        assert!((0..6).any(|_| leader_by(leader).is_none()), "{}", nemesis.state());
+        cluster.world.run_for(ms(12_000));
+        assert!(is_ready() && (0..6).all(|_| leader_by(leader).is_some()), "{}", nemesis.state());
     });
 }
 

@@ -65,6 +65,12 @@ pub struct MemberConfig {
     pub snapshot_after_bytes: Option<u64>,
 }
 
+impl MemberConfig {
+    pub(super) fn lists_itself_alone(&self) -> bool {
+        self.controllers.keys().eq([&self.settings.node_id])
+    }
+}
+
 /// Who a node is, once it has a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
@@ -413,7 +419,7 @@ impl Member {
 /// Makes the log of a broker that was alone that of a cluster with one voter, all at once.
 async fn convert(io: &Io, log: &mut RaftLog, image: &MetadataImage, config: &MemberConfig) -> io::Result<()> {
     let (node_id, directory) = (config.settings.node_id, config.directory.display());
-    if !config.controllers.keys().eq([&node_id]) {
+    if !config.lists_itself_alone() {
         return Err(io::Error::other(format!(
             "{directory} is that of a broker that was alone; start it with --controllers {node_id}@HOST:PORT and no others, which \
              get their votes afterwards, or empty it to join another cluster"

@@ -92,7 +92,7 @@ impl<'a> Round<'a> {
 
     /// Until the log has a founding.
     pub(super) async fn found(&mut self, log: &mut RaftLog) -> io::Result<()> {
-        if log.kept().founding.is_none() && self.is_listed_alone() {
+        if log.kept().founding.is_none() && self.config.lists_itself_alone() {
             self.listen_first(log).await?;
         }
         while log.kept().founding.is_none() {
@@ -131,10 +131,6 @@ impl<'a> Round<'a> {
             or(self.member.bell.rung_since(seen), self.io.sleep(ROUND)).await;
         }
         Ok(())
-    }
-
-    fn is_listed_alone(&self) -> bool {
-        self.config.controllers.keys().eq([&self.identity.node_id])
     }
 
     /// F8: a list of one asks nobody whether it has a cluster already, and that may have grown since.
@@ -381,7 +377,7 @@ impl<'a> Round<'a> {
                      newer one"
                 )));
             }
-            if self.is_listed_alone() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
+            if self.config.lists_itself_alone() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
                 tracing::warn!(
                     "--controllers names this node alone; add the other voters before its next start, or a blank disk may found a \
                      second cluster"

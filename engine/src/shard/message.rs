@@ -411,6 +411,13 @@ pub struct ListedOffset {
     pub leader_epoch: i32,
 }
 
+impl ListedOffset {
+    /// No record, for that reason or none.
+    pub fn unknown(error: ErrorCode) -> ListedOffset {
+        ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 }
+    }
+}
+
 /// One partition of an OffsetForLeaderEpoch.
 #[derive(Debug, Clone)]
 pub struct EpochEnd {

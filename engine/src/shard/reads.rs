@@ -145,16 +145,14 @@ impl Shard {
             pace.spend(1).await;
             listed.push(match self.io.now() < until {
                 true => self.list_offset(part).await,
-                false => {
-                    ListedOffset { error: ErrorCode::RequestTimedOut, timestamp: -1, offset: -1, leader_epoch: -1 }
-                }
+                false => ListedOffset::unknown(ErrorCode::RequestTimedOut),
             });
         }
         listed
     }
 
     pub(super) async fn list_offset(&self, part: &ListOffset) -> ListedOffset {
-        let unknown = |error| ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 };
+        let unknown = ListedOffset::unknown;
         let (log, end) = {
             let partitions = self.partitions.borrow();
             let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };

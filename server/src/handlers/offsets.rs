@@ -58,8 +58,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                     ListOffset { id, current_leader_epoch, timestamp, read_committed, of_any_replica },
                 );
             }
-            let error = found.err().unwrap_or(ErrorCode::None);
-            listed.push(ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 });
+            listed.push(ListedOffset::unknown(found.err().unwrap_or(ErrorCode::None)));
         }
     }
     // To look for a time, or for the greatest, unpacks a batch of each partition.

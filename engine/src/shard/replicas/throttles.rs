@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use crate::metadata::configs::list;
 use crate::metadata::image::Topic;
 
 /// Whose rates a follower that is not in sync is held to.
@@ -44,10 +45,10 @@ impl List {
     fn of(configs: &BTreeMap<String, String>, name: &str) -> List {
         let text = configs.get(name).map_or("", |text| text.trim());
         let replica = |element: &str| {
-            let (partition, broker) = element.trim().split_once(':')?;
+            let (partition, broker) = element.split_once(':')?;
             partition.parse().ok().zip(broker.parse().ok())
         };
-        List { has_all: text == "*", replicas: text.split(',').filter_map(replica).collect() }
+        List { has_all: text == "*", replicas: list(text).filter_map(replica).collect() }
     }
 
     fn names(&self, partition: i32, broker: i32) -> bool {

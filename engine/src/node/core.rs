@@ -256,7 +256,8 @@ impl Core {
         self.config().cluster.is_some() && self.shard().is_left_behind()
     }
 
-    /// If a connection with another broker has just ended, waits until the metadata have that one fenced, or for `longest`.
+    /// If a connection with another broker has just ended, or a silent one's lease is about to, waits until the metadata have that one
+    /// fenced, or for `longest`.
     pub async fn after_failover(&self, longest: Duration) {
         let until = self.io().now() + longest;
         while self.config().cluster.is_some()

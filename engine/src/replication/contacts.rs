@@ -64,6 +64,11 @@ impl Contacts {
         self.of(process).is_some_and(|heard| heard.last >= heard.settles && now.since(heard.last) < self.lease)
     }
 
+    /// Whether a lease since that process was last heard ends within `margin` of now, before or after.
+    pub fn is_losing(&self, now: Instant, process: Process, margin: Duration) -> bool {
+        self.of(process).is_some_and(|heard| now.since(heard.last).abs_diff(self.lease) < margin)
+    }
+
     fn of(&self, process: Process) -> Option<Heard> {
         self.heard.get(&process.broker).copied().filter(|heard| heard.incarnation == process.incarnation)
     }

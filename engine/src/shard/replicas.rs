@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
     own: Sender,
     trust: Trust,
     timing: Timing,
-    patience: Patience,
+    pub(super) patience: Patience,
     presence: Rc<Presence>,
     /// The connections that it opens, and those that others have opened, by the broker and shard at the other end.
     links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,

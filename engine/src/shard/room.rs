@@ -35,6 +35,8 @@ pub(super) struct Gate {
     /// Rings on the first shard when one waits for more.
     pub(super) short_bell: Bell,
     pub(super) stopping: Cell<bool>,
+    /// Since when no batch has found room, if one has had to wait.
+    short_since: Cell<Option<Instant>>,
     /// Rings when it closes.
     pub(super) bell: Bell,
 }
@@ -85,6 +87,7 @@ impl Shard {
         if !has_direct_room() {
             self.wait_patiently(id, self.drained.until(|| has_direct_room().then_some(())), deadline).await?;
         }
+        self.gate.short_since.set(None);
         Ok(())
     }
 
@@ -117,13 +120,18 @@ impl Shard {
     }
 
     /// Waits for `room`, but no longer than until the deadline, or until nothing may be appended to the partition any more.
-    /// Whoever comes later in the queue is answered meanwhile when its own time is over.
+    /// Whoever comes later in the queue is answered meanwhile when its own time is over. In a cluster nobody waits once no batch has found
+    /// room for `replica.lag.time.max.ms`.
     async fn wait_patiently(
         &self,
         id: PartitionId,
         room: impl Future<Output = ()>,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
+        let since = self.gate.short_since.get().unwrap_or_else(|| self.io.now());
+        self.gate.short_since.set(Some(since));
+        // A leader that refuses hands over (replication R24). One that lets its producers wait keeps them from those that have room.
+        let deadline = self.cluster.as_ref().map_or(deadline, |cluster| deadline.min(since + cluster.patience.lag));
         let room = async {
             room.await;
             Ok(())

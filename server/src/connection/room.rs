@@ -92,18 +92,23 @@ impl Connections {
             return;
         }
         self.cut_bodies_at.set(Some(now));
-        let is_unread = self.list().iter().any(|connection| connection.is_unread_for(limits::ANSWER_STALL, now));
+        let answers_stand = self.list().iter().any(|connection| {
+            connection.is_unread_for(limits::ANSWER_STALL, now)
+                || connection.starves_for(limits::LARGE_ANSWER_STALL, now)
+        });
         let is_candidate = |connection: &Rc<Connection>| {
             let body = connection.body.get().filter(|body| body.class() == class && body.is_slow(now));
             let slow = body.map(|body| (!body.is_stalled(now), body.rate(now), body.held));
             let waiting =
-                || connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, is_unread, now));
+                || connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, answers_stand, now));
             let slow = slow.or_else(|| waiting().map(|bytes| (true, 0, bytes)));
             slow.filter(|_| !connection.is_cut.get())
         };
         let mut slow: Vec<_> = self
             .list()
             .into_iter()
+            // Of those that are alike the youngest go first.
+            .rev()
             .filter_map(|connection| {
                 is_candidate(&connection).map(|(moves, rate, held)| (moves, rate, held, connection))
             })
@@ -123,11 +128,11 @@ impl Connections {
 
 impl Connection {
     /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news; or for the memory
-    /// of answers, if any of these `is_unread`.
-    fn parked_bytes(&self, class: accounts::Class, is_unread: bool, now: Instant) -> Option<usize> {
+    /// of answers, if that does not move: `answers_stand`.
+    fn parked_bytes(&self, class: accounts::Class, answers_stand: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().overlap == Overlap::Produce;
         let starving =
-            self.client.starves_since.get().filter(|_| is_unread).map(|since| (self.last_started.get(), since));
+            self.client.starves_since.get().filter(|_| answers_stand).map(|since| (self.last_started.get(), since));
         let (bytes, since) = self.parked.get().or(starving).filter(|(bytes, _)| class_of(*bytes) == class)?;
         (!waits_for_disk && now.since(since) >= limits::MEMORY_PATIENCE).then_some(bytes)
     }
@@ -143,6 +148,16 @@ impl Connection {
     /// Whether its client has taken nothing of an answer for so long.
     fn is_unread_for(&self, time: Duration, now: Instant) -> bool {
         self.writing_since.get().is_some_and(|since| now.since(since) >= time)
+    }
+
+    /// Whether a request of it has waited so long for the memory of large answers.
+    fn starves_for(&self, time: Duration, now: Instant) -> bool {
+        self.client.starves_since.get().is_some_and(|since| now.since(since) >= time)
+    }
+
+    /// Whether its client waits for the broker.
+    fn is_waited_on(&self, now: Instant) -> bool {
+        self.window.borrow().unanswered > 0 || self.client.starves_since.get().is_some() || now < self.muted_until.get()
     }
 
     /// Since when none of its answers has moved, if one is due.
@@ -166,7 +181,7 @@ impl Connection {
     /// Looks whether the client is gone while a request waits for long: what it sent after that is not read meanwhile,
     /// and so neither is its end.
     fn look_for_end(&self, now: Instant) {
-        let waits = self.window.borrow().unanswered > 0 || now < self.muted_until.get();
+        let waits = self.is_waited_on(now);
         let is_quiet = now.since(self.active.get()) >= limits::JANITOR_INTERVAL;
         if waits && is_quiet && self.client.presence() == Presence::Here && self.stream.peer_has_ended() {
             self.client.go(Presence::Leaving);
@@ -176,7 +191,7 @@ impl Connection {
     /// Whether the connection has outstayed its welcome.
     fn is_overdue(&self, now: Instant) -> bool {
         let quiet = now.since(self.active.get());
-        let waits = self.window.borrow().unanswered > 0 || now < self.muted_until.get();
+        let waits = self.is_waited_on(now);
         let stalled = self.is_unread_for(limits::WRITE_STALL, now);
         let in_body = self.body.get().is_some_and(|body| body.reading_since.is_some());
         stalled || in_body && quiet > limits::BODY_STALL || !waits && quiet > self.broker.limits.idle

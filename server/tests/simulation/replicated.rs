@@ -6,6 +6,7 @@
 mod atomic;
 pub(crate) mod compacted;
 mod damage;
+mod holdups;
 mod known;
 mod load;
 mod nemesis;

@@ -108,6 +108,10 @@ impl Target {
 }
 
 impl Link {
+    fn process(&self) -> Option<Process> {
+        self.target.borrow().as_ref().map(|target| Process { broker: self.broker, incarnation: target.incarnation })
+    }
+
     /// While there is no connection nothing is noted: a new one begins with all partitions.
     pub(super) fn note_due(&self, id: PartitionId) {
         if self.is_up.get() {
@@ -205,10 +209,7 @@ impl Shard {
     pub(crate) fn is_isolated(&self) -> bool {
         let (cluster, now) = (self.cluster(), self.io.now());
         let (contacts, links) = (cluster.presence.contacts.borrow(), cluster.links.borrow());
-        let is_heard = |link: &Rc<Link>| {
-            let process = |target: &Target| Process { broker: link.broker, incarnation: target.incarnation };
-            link.target.borrow().as_ref().is_some_and(|target| contacts.hears(now, process(target)))
-        };
+        let is_heard = |link: &Rc<Link>| link.process().is_some_and(|process| contacts.hears(now, process));
         !contacts.has_controller(now)
             && !links.is_empty()
             && !links.values().any(is_heard)
@@ -217,13 +218,17 @@ impl Shard {
 
     /// See [`crate::node::Core::after_failover`].
     pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
-        let mut lost = self.cluster().lost.borrow_mut();
+        let (cluster, now) = (self.cluster(), self.io.now());
+        let mut lost = cluster.lost.borrow_mut();
         lost.retain(|broker, (incarnation, at)| {
-            self.io.now().since(*at) < within
-                && image.incarnation(*broker) == Some(*incarnation)
-                && !image.is_fenced(*broker)
+            now.since(*at) < within && image.incarnation(*broker) == Some(*incarnation) && !image.is_fenced(*broker)
         });
-        !lost.is_empty()
+        // The controller counts from a heartbeat, which has left up to one interval before or after the last keep-alive.
+        let margin = (within + cluster.timing.heartbeat).min(cluster.timing.lease / 3);
+        let is_losing = |process: Process| {
+            !image.is_fenced(process.broker) && cluster.presence.contacts.borrow().is_losing(now, process, margin)
+        };
+        !lost.is_empty() || cluster.links.borrow().values().filter_map(|link| link.process()).any(is_losing)
     }
 
     /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.

@@ -56,7 +56,8 @@ pub(super) fn with_three_idle(
     live(seed, 1, &[topic], prepare, test)
 }
 
-fn live(
+/// With brokers and clients as `prepare` leaves them.
+pub(super) fn live(
     seed: u64,
     controllers: usize,
     topics: &[Topic],

@@ -1,0 +1,143 @@
+//! What waits for a disk or a replica must not hold up what could be served.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use engine::accounts::Class as Memory;
+use engine::io::sim::CrashKind;
+use engine::io::{Class, Io};
+use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
+use futures_lite::future::or;
+
+use super::known::{Place, Record, Topic};
+use super::load::{self, Clients};
+use super::ms;
+use super::scenarios::{live, with_three_idle};
+use super::scripted::Client;
+use crate::cluster::Cluster;
+use crate::connection::{Connection, Lost};
+
+/// Of some 180 bytes for each record.
+fn produce_request(io: &Io, place: Place, records: u64) -> ProduceRequest<'static> {
+    let records: Vec<Record> = (0..records).map(|key| (key, Some(19))).collect();
+    let batch = load::batch_of(io, &records, (-1, -1, -1), false);
+    ProduceRequest { timeout_ms: 30_000, ..load::produce_request(place, batch) }
+}
+
+#[test]
+fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
+    let prepare = |cluster: &Cluster, clients: &Clients| {
+        cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
+        clients.min_insync.set(2);
+    };
+    live(1, 1, &[Topic::Short, Topic::Kept], prepare, |cluster, clients, _| {
+        // One of them stays in the ELR, and has what is to be deleted.
+        cluster.brokers()[1..].iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
+        cluster.world.run_for(ms(5_000));
+        let (io, address) = (cluster.world.io(cluster.clients, 0), cluster.address);
+        for io in vec![io; 60] {
+            io.clone().spawn(Class::Foreground, async move {
+                let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: -1 }; 25_000];
+                let topics = vec![DeleteRecordsTopic { name: Topic::Short.name().into(), partitions }];
+                let mut connection = Connection::open(&io, address, 0).await.expect("it is up");
+                connection.ask(&DeleteRecordsRequest { topics, timeout_ms: 60_000 }, 1).await.ok();
+            });
+        }
+        cluster.world.run_for(ms(5_000));
+        // Connections are dealt out to its cores.
+        for _ in 0..6 {
+            let (read, shared) = (clients.known.borrow().read, clients.clone());
+            cluster.world.block_on(cluster.clients, move |io| async move {
+                let mut router = shared.router(io.clone(), 0);
+                router.refresh_from(1).await.expect("small requests are answered");
+                let large = produce_request(&io, (Topic::Risky, 0), 3_000);
+                router.ask(1, large, 11).await.expect("so are large ones");
+                assert!(load::is_shown_by(&shared, &mut router, (Topic::Kept, 0), 1).await);
+            });
+            assert!(clients.known.borrow().read > read, "consumers get no records");
+        }
+        // Their clients' patience is over. One request of each core is at its shard.
+        cluster.world.run_for(ms(20_000));
+        let held = cluster.stats().iter().map(|core| core.accounts[Memory::Received as usize].get()).max();
+        assert!((300_000..600_000).contains(&held.expect("it has cores")), "requests hold {held:?} bytes");
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
+    let [busy, quiet] = [0, 1].map(|index| (Topic::Risky, index));
+    with_three_idle(1, Topic::Risky, |cluster, clients, _| {
+        let hung = &cluster.brokers()[1];
+        cluster.world.crash(hung.broker, CrashKind::Kill);
+        hung.start(1, false);
+        [busy, quiet].into_iter().for_each(|place| Client { cluster, clients, place }.move_to(&[2, 1, 3], 3));
+        cluster.world.hang_disks(hung.broker, ms(40_000));
+        let (clients, addresses) = (clients.clone(), super::addresses(cluster));
+        let is_acknowledged = cluster.world.block_on(cluster.clients, move |io| async move {
+            let mut router = clients.router(io.clone(), 0);
+            // Its journal has room for some of these, and the queue waits with the next.
+            let mut flood = Connection::open(&io, addresses[1], 0).await.expect("it is up");
+            let large = produce_request(&io, busy, 600);
+            io.spawn(Class::Foreground, async move {
+                for _ in 0..40 {
+                    flood.send(&large, 11).await.ok();
+                }
+            });
+            io.sleep(ms(500)).await;
+            let mut produce = async || {
+                router.refresh_from(1).await?;
+                let address = addresses.get(router.of(quiet)?.leader as usize - 1).ok_or(Lost)?;
+                let answer = Connection::open(&io, *address, 0).await?.ask(&produce_request(&io, quiet, 1), 11).await?;
+                let told: ProduceResponse<'_> = answer.message();
+                (told.responses[0].partition_responses[0].error_code == 0).then_some(()).ok_or(Lost)
+            };
+            let insist = async {
+                while produce().await.is_err() {
+                    io.sleep(ms(100)).await;
+                }
+                true
+            };
+            let late = async {
+                io.sleep(ms(10_000)).await;
+                false
+            };
+            or(insist, late).await
+        });
+        assert!(is_acknowledged, "its producer waits for as long as it has said");
+        cluster.world.run_for(ms(40_000));
+    });
+}
+
+/// librdkafka asks once a second while its leader is silent.
+#[test]
+fn who_asks_just_before_a_lease_ends_is_told_the_new_leader() {
+    let [moving, staying] = [0, 1].map(|index| (Topic::Kept, index));
+    with_three_idle(1, Topic::Kept, |cluster, clients, _| {
+        let [_, asked, paused] = cluster.brokers() else { unreachable!("there are three") };
+        cluster.world.crash(asked.broker, CrashKind::Kill);
+        asked.start(1, false);
+        Client { cluster, clients, place: moving }.move_to(&[3, 1, 2], 3);
+        Client { cluster, clients, place: staying }.move_to(&[2, 1, 3], 3);
+        cluster.world.run_for(ms(1_000));
+        cluster.world.pause(paused.broker, ms(6_000));
+        let told = Rc::new(RefCell::new(Vec::new()));
+        for _ in 0..60 {
+            let io = cluster.world.io(cluster.clients, 0);
+            let (mut router, told) = (clients.router(io.clone(), 0), told.clone());
+            io.spawn(Class::Foreground, async move {
+                let sent = router.io.now();
+                let shown = router.refresh_from(2).await.and_then(|()| router.of(moving)).expect("it is answered");
+                told.borrow_mut().push((sent, router.io.now(), shown.leader != 3));
+            });
+            cluster.world.run_for(ms(50));
+        }
+        let told = told.take();
+        let failover = told.iter().filter(|(.., is_new)| *is_new).map(|(_, at, _)| *at).min().expect("another leads");
+        for (sent, answered, is_new) in told {
+            let before = failover.since(sent.min(failover));
+            assert!(is_new || before > ms(250), "who has asked {before:?} before is told the silent one");
+            assert!(answered.since(sent) < ms(100) || before < ms(1_000), "it waits {before:?} before");
+        }
+    });
+}

@@ -13,6 +13,7 @@ import argparse
 import json
 import math
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -102,7 +103,8 @@ def whole(bootstrap):
 
 def strike(kind, of_controller, bootstrap, admin, load, java, calm):
     admin.elect_leaders(ElectionType.PREFERRED).result()
-    time.sleep(calm)
+    # librdkafka looks at its timeouts once a second: faults are to fall anywhere in between.
+    time.sleep(calm + random.random())
     status = wait_for("a whole cluster", lambda: whole(bootstrap))
     victim = status["controller"] if of_controller else (status["controller"] + 1) % 3
     partitions = admin.list_topics(TOPIC, timeout=PATIENCE).topics[TOPIC].partitions

@@ -283,6 +283,7 @@ impl Core {
     fn pass_on(&self, news: News) {
         match news {
             News::Lease(lease) => (0..self.shards()).for_each(|shard| self.send(shard, Message::Lease(lease))),
+            News::LeftBehind => (0..self.shards()).for_each(|shard| self.send(shard, Message::LeftBehind)),
             // Who believes in other cores has not seen this process's registration yet.
             News::Stream(from, route, stream)
                 if route.to_shards as usize == self.shards()

@@ -69,6 +69,8 @@ pub enum Message {
     Presence(usize, u64, Presence),
     /// The controller has answered a heartbeat.
     Lease(Lease),
+    /// See [`crate::quorum::member::News::LeftBehind`].
+    LeftBehind,
     /// A connection that a shard of another broker has opened to the receiver.
     Stream(Sender, Route, DetachedStream),
 }
@@ -250,7 +252,7 @@ impl Core {
         self.config().cluster.is_some() && self.shard().is_isolated()
     }
 
-    /// Whether other brokers have shown this core that its metadata are old, and it gets no newer ones: its disk hangs, or it does not
+    /// Whether other nodes have shown this core that its metadata are old, and it gets no newer ones: its disk hangs, or it does not
     /// reach the controller.
     pub fn is_left_behind(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_left_behind()
@@ -446,6 +448,7 @@ impl Core {
                 self.io().spawn(Class::Foreground, self.clone().change_presence(from, token, presence));
             }
             Message::Lease(lease) => self.shard().on_lease(lease.sent, lease.unconfirmed),
+            Message::LeftBehind => self.shard().note_outdated_image(),
             Message::Stream(from, route, stream) => {
                 self.io().spawn(Class::Replication, self.shard().serve_upstream(from, route, self.io().adopt(stream)));
             }

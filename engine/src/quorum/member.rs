@@ -86,6 +86,8 @@ pub struct Joined {
 pub enum News {
     /// Until when they may take themselves for alive.
     Lease(Lease),
+    /// Its disk takes no metadata, and the other voters have gone on without it. It is said again while that lasts.
+    LeftBehind,
     /// A connection from a shard of another node.
     Stream(Sender, Route, Stream),
 }
@@ -130,6 +132,8 @@ pub struct Member {
     controller: Cell<Option<Heard>>,
     /// The offset of the image that it had then.
     committed: Cell<i64>,
+    /// The last entry that a message of Raft has called committed, read or not.
+    committed_by_raft: Cell<u64>,
     /// The voters as another node has told them, with the offset of its image.
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
@@ -310,6 +314,10 @@ impl Member {
                 self.forwarder.borrow_mut().on_reply(number, offset, reply);
                 return self.forward_bell.ring();
             }
+            Event::Message(_, Message::Raft(ref message, _), bytes) => {
+                self.committed_by_raft.update(|known| known.max(message.commit));
+                bytes
+            }
             Event::Message(_, _, bytes) => bytes,
             Event::Refused(_) => 0,
             Event::Stream(from, route, stream) => return self.pass_on(News::Stream(from, route, stream)),
@@ -373,6 +381,9 @@ impl Member {
             // One that cannot write applies nothing any more: it is to be fenced, and given no partition to lead.
             let is_stuck = io.now().since(self.round_began.get()) > config.timing.lease;
             self.is_active.update(|is_active| is_active && !is_stuck);
+            if is_stuck && self.committed_by_raft.get() as i64 > image.offset {
+                self.pass_on(News::LeftBehind);
+            }
             let registration = self.registration.borrow().clone().filter(|_| !is_registered);
             let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
             voters.extend(self.hints.borrow().1.keys());

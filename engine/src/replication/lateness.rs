@@ -9,7 +9,8 @@ use crate::io::Instant;
 const SLOW_FACTOR: u32 = 8;
 /// unless that is less than this part of [`Patience::lag`]: a farther rack is no fault.
 const NEGLIGIBLE: u32 = 100;
-/// So many appends in a row have to be slow.
+/// So many appends in a row have to be slow. One that takes more than this part of [`Patience::lag`] counts several times, but not for
+/// more than half of them: the slower a replica is, the fewer are measured.
 const SLOW_APPENDS: u32 = 10;
 
 /// See the module.
@@ -43,7 +44,8 @@ impl Lateness {
             let is_slow = self.took > (of_others * SLOW_FACTOR).max(patience.lag / NEGLIGIBLE);
             let before = self.slow.filter(|(_, last, _)| now.since(*last) <= patience.lag);
             let (since, _, count) = before.unwrap_or((now, now, 0));
-            self.slow = is_slow.then_some((since, now, count.saturating_add(1)));
+            let weight = self.took.div_duration_f32(patience.lag / SLOW_APPENDS) as u32;
+            self.slow = is_slow.then_some((since, now, count.saturating_add(weight.clamp(1, SLOW_APPENDS / 2))));
         }
     }
 
@@ -65,10 +67,10 @@ impl Lateness {
 mod tests {
     use super::*;
 
-    /// After six seconds of appends that take so many milliseconds.
+    /// After nine seconds of appends that take so many milliseconds.
     fn after(own_ms: u64, others_ms: u64) -> (Lateness, Instant) {
         let (mut lateness, mut now) = (Lateness::default(), Instant::default());
-        for end in 0..(6_000 / own_ms) as i64 {
+        for end in 0..(9_000 / own_ms) as i64 {
             lateness.note(now, end, end + 1);
             lateness.compare(now, Duration::from_millis(others_ms), Patience::default());
             now = now + Duration::from_millis(own_ms);
@@ -79,7 +81,9 @@ mod tests {
 
     #[test]
     fn late_is_who_takes_far_longer_than_the_others_for_long() {
-        for (own_ms, others_ms, is_late) in [(100, 5, true), (100, 20, false), (40, 1, false), (1_000, 5, false)] {
+        for (own_ms, others_ms, is_late) in
+            [(100, 5, true), (100, 20, false), (40, 1, false), (1_000, 5, true), (4_500, 5, false)]
+        {
             let (lateness, now) = after(own_ms, others_ms);
             assert_eq!(lateness.is_late(now, Patience::default()), is_late, "{own_ms} beside {others_ms}");
         }

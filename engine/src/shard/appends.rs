@@ -48,7 +48,7 @@ impl Shard {
     ) -> Appended {
         let size = batch.batch.len();
         loop {
-            if let Err(refusal) = self.wait_for_all(part.id, size, produce.deadline).await {
+            if let Err(refusal) = self.wait_as_leader(part.id, size, produce.deadline).await {
                 return (self.refuse_for_now(part, refusal), None);
             }
             // The queue and the slow lane may have waited for the same room.

@@ -53,7 +53,7 @@ pub(crate) struct Cluster {
     upstreams: RefCell<BTreeMap<(i32, usize), Rc<Upstream>>>,
     /// The process of each broker with which a connection has last ended, and when.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
-    /// The offset of the image in which it led a partition, when a follower has last known better.
+    /// The offset of the last image that a follower or the quorum has shown to be old.
     outdated_image: Cell<Option<i64>>,
     /// Leaders that are looked at with the next tick.
     restless: RefCell<BTreeSet<PartitionId>>,
@@ -344,6 +344,11 @@ impl Shard {
             it.followers.iter().for_each(|follower| follower.link.note_due(id));
             self.cluster().watch(id);
         }
+    }
+
+    /// Another node has newer metadata than these.
+    pub(crate) fn note_outdated_image(&self) {
+        self.cluster().outdated_image.set(Some(self.image().offset));
     }
 
     /// See [`crate::node::Core::is_left_behind`].

@@ -35,13 +35,32 @@ pub(super) struct Gate {
     /// Rings on the first shard when one waits for more.
     pub(super) short_bell: Bell,
     pub(super) stopping: Cell<bool>,
-    /// Since when no batch has found room, if one has had to wait.
-    short_since: Cell<Option<Instant>>,
+    /// Since when producers have waited for room in vain, and when one last has.
+    short: Cell<Option<(Instant, Instant)>>,
     /// Rings when it closes.
     pub(super) bell: Bell,
 }
 
 impl Shard {
+    /// As [`Shard::wait_for_all`], for a producer's batch. In a cluster none waits once none has found room for `replica.lag.time.max.ms`: a
+    /// leader that refuses hands over (replication R24), and one that lets its producers wait keeps them from replicas that have room.
+    pub(super) async fn wait_as_leader(
+        self: &Rc<Shard>,
+        id: PartitionId,
+        size: usize,
+        deadline: Instant,
+    ) -> Result<(), ErrorCode> {
+        // A batch with a journal file of its own always waits for that.
+        let Some(cluster) = self.cluster.as_ref().filter(|_| size <= self.largest_batch) else {
+            return self.wait_for_all(id, size, deadline).await;
+        };
+        let (now, lag) = (self.io.now(), cluster.patience.lag);
+        let since = self.gate.short.get().filter(|(_, last)| now.since(*last) < lag).map_or(now, |(since, _)| since);
+        let waited = self.wait_for_all(id, size, deadline.min(since + lag)).await;
+        self.gate.short.set((waited == Err(ErrorCode::RequestTimedOut)).then(|| (since, self.io.now())));
+        waited
+    }
+
     /// Waits for all that an append of `size` bytes needs; or why it is refused.
     pub(super) async fn wait_for_all(
         self: &Rc<Shard>,
@@ -87,7 +106,6 @@ impl Shard {
         if !has_direct_room() {
             self.wait_patiently(id, self.drained.until(|| has_direct_room().then_some(())), deadline).await?;
         }
-        self.gate.short_since.set(None);
         Ok(())
     }
 
@@ -120,18 +138,13 @@ impl Shard {
     }
 
     /// Waits for `room`, but no longer than until the deadline, or until nothing may be appended to the partition any more.
-    /// Whoever comes later in the queue is answered meanwhile when its own time is over. In a cluster nobody waits once no batch has found
-    /// room for `replica.lag.time.max.ms`.
+    /// Whoever comes later in the queue is answered meanwhile when its own time is over.
     async fn wait_patiently(
         &self,
         id: PartitionId,
         room: impl Future<Output = ()>,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
-        let since = self.gate.short_since.get().unwrap_or_else(|| self.io.now());
-        self.gate.short_since.set(Some(since));
-        // A leader that refuses hands over (replication R24). One that lets its producers wait keeps them from those that have room.
-        let deadline = self.cluster.as_ref().map_or(deadline, |cluster| deadline.min(since + cluster.patience.lag));
         let room = async {
             room.await;
             Ok(())

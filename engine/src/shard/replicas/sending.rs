@@ -222,7 +222,7 @@ impl Shard {
         let patience = self.cluster().patience;
         self.with_replica(id, |it, log| {
             if matches!(answer, Answer::Fenced(epoch) if *epoch > it.replica.epoch()) {
-                self.cluster().outdated_image.set(Some(self.image().offset));
+                self.note_outdated_image();
             }
             it.replica.on_answer(self.io.now(), from, answer, log, patience);
         });

@@ -14,8 +14,8 @@ use super::known::{Place, Record, Topic};
 use super::load::{self, Clients};
 use super::ms;
 use super::scenarios::{live, with_three_idle};
-use super::scripted::Client;
-use crate::cluster::Cluster;
+use super::scripted::{Client, TOPIC_RESOURCE};
+use crate::cluster::{Broker, Cluster};
 use crate::connection::{Connection, Lost};
 
 /// Of some 180 bytes for each record.
@@ -139,5 +139,30 @@ fn who_asks_just_before_a_lease_ends_is_told_the_new_leader() {
             assert!(is_new || before > ms(250), "who has asked {before:?} before is told the silent one");
             assert!(answered.since(sent) < ms(100) || before < ms(1_000), "it waits {before:?} before");
         }
+    });
+}
+
+#[test]
+fn a_voter_whose_disk_hangs_sends_clients_elsewhere_though_it_has_led_nothing() {
+    let prepare = |_: &Cluster, clients: &Clients| clients.stop();
+    live(1, 3, &[Topic::Kept], prepare, |cluster, clients, _| {
+        let follows = |it: &&Broker| it.stats().iter().all(|core| core.replication.is_controller.get() == 0);
+        let hung = cluster.brokers().iter().find(follows).expect("two of them do");
+        let others: &[i32] = [&[2, 3], &[1, 3], &[1, 2]][hung.node_id as usize - 1];
+        let [first, second] = [0, 1].map(|index| Client { cluster, clients, place: (Topic::Kept, index) });
+        [&first, &second].into_iter().for_each(|client| client.move_to(others, 2));
+        let is_served = || {
+            let (clients, asked) = (clients.clone(), hung.node_id);
+            let ask = move |io| async move { clients.router(io, 0).refresh_from(asked).await.is_ok() };
+            let is_ready = hung.stats().iter().all(|core| core.is_unready.get() == 0);
+            (cluster.world.block_on(cluster.clients, ask), is_ready)
+        };
+        cluster.world.hang_disks(hung.broker, ms(20_000));
+        first.set(TOPIC_RESOURCE, Topic::Kept.name(), "segment.ms", "600");
+        cluster.world.run_for(ms(8_000));
+        assert_eq!(is_served(), (false, false));
+        cluster.world.run_for(ms(20_000));
+        assert_eq!(is_served(), (true, true));
+        [&first, &second].into_iter().for_each(|client| client.move_to(&[1, 2, 3], 3));
     });
 }

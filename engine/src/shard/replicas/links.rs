@@ -17,7 +17,7 @@ use futures_lite::future::or;
 use super::questions::{Question, Verdict};
 use super::sending::Passed;
 use super::{Cluster, process_of};
-use crate::io::local::{self, Bell};
+use crate::io::local::{self, Bell, Line};
 use crate::io::{Class, Instant, Pace, Stream};
 use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
 use crate::link::field::variants;
@@ -82,6 +82,8 @@ pub(super) struct Link {
     retargeted: Bell,
     is_up: Cell<bool>,
     pub outbox: Outbox,
+    /// Of those who wait for room in it.
+    senders: Line,
     pub stats: Arc<PeerStats>,
     /// Leaders that may have something to send: from memory, and from segments.
     pub due: Turns,
@@ -110,6 +112,13 @@ impl Target {
 impl Link {
     fn process(&self) -> Option<Process> {
         self.target.borrow().as_ref().map(|target| Process { broker: self.broker, incarnation: target.incarnation })
+    }
+
+    /// Completes when fewer than `bytes` wait for the connection. Senders take turns: producers who keep it full would else let nobody
+    /// catch up.
+    pub(super) async fn room(&self, bytes: usize) {
+        let _turn = self.senders.turn().await;
+        self.outbox.below(bytes).await;
     }
 
     /// While there is no connection nothing is noted: a new one begins with all partitions.
@@ -180,6 +189,7 @@ impl Shard {
             retargeted: Bell::default(),
             is_up: Cell::new(false),
             outbox: Outbox::default(),
+            senders: Line::default(),
             stats: self.io.stats().replication.peer(broker),
             due: Turns::default(),
             behind: Turns::default(),

@@ -88,7 +88,7 @@ impl Shard {
         let pace = Pace::new(&self.io);
         loop {
             link.due.any().await;
-            link.outbox.below(FRAME_BYTES).await;
+            link.room(FRAME_BYTES).await;
             let (mut appends, mut bytes, mut cost) = (Vec::new(), 0, 0);
             while bytes < FRAME_BYTES
                 && let Some(id) = link.due.pop()
@@ -163,7 +163,7 @@ impl Shard {
     pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
             link.behind.any().await;
-            link.outbox.below(PIECE_BYTES).await;
+            link.room(PIECE_BYTES).await;
             let Some(id) = link.behind.pop() else { continue };
             if let Err(why) = self.send_piece(link, id).await {
                 tracing::error!(partition = %id, follower = link.broker, "a follower cannot catch up: {why}");

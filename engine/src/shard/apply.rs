@@ -72,6 +72,7 @@ impl Shard {
         if !gone.is_empty() {
             self.remove_topics(&gone).await?;
         }
+        self.names_are_free(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
         let configs = TopicConfigs::new(image.broker_values(&self.settings));
         let before = self.image();
         // Whether a lone broker has registered changes nothing for its partitions.

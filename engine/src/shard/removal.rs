@@ -4,6 +4,9 @@
 //! at once; when that is on stable storage, the change of topics is answered. The files are unlinked after it, which
 //! for many or large ones takes seconds. The invariant: what a crash leaves under such a name the next start removes.
 //!
+//! In a cluster the metadata wait for that only so long, but for a new topic of the same name: a broker whose disk hangs has to learn
+//! what it leads, in order to hand that over.
+//!
 //! A directory that cannot be renamed or unlinked costs itself alone: it stays until a start can remove it, and a new topic
 //! of that name has another one (see [`directory`]).
 
@@ -12,13 +15,17 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
-use crate::io::Io;
+use futures_lite::future::or;
+
 use crate::io::fault::{DiskFault, Lack, despite_lacks};
 use crate::io::local::Bell;
+use crate::io::{Class, Io};
 use crate::log::PartitionId;
 use crate::log::directory;
 use crate::log::drain::SharedLog;
+use crate::metadata::image::Topic;
 
 use super::Shard;
 use crate::protocol::{ErrorCode, Uuid};
@@ -36,14 +43,17 @@ pub(super) struct Removal {
     pub(super) removed: RefCell<Vec<PartitionId>>,
     /// Whether the tail cache may hold something of some.
     pub(super) has_gone: Cell<bool>,
+    /// Names of topics whose directories are being renamed.
+    leaving: RefCell<BTreeSet<String>>,
+    left: Bell,
     /// Directories to be unlinked.
     doomed: RefCell<VecDeque<PathBuf>>,
     bell: Bell,
 }
 
 impl Shard {
-    /// Gives up the partitions of these topics. Their names are free when this returns.
-    pub(crate) async fn remove_topics(&self, topics: &[Uuid]) -> io::Result<()> {
+    /// Gives up the partitions of these topics. Their names are free when this returns, in a cluster by [`Shard::names_are_free`].
+    pub(super) async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
         let of_topic = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };
             self.partitions.borrow().range(id(0)..=id(i32::MAX)).map(|(id, _)| *id).collect::<Vec<_>>()
@@ -51,6 +61,35 @@ impl Shard {
         let gone: Vec<PartitionId> = topics.iter().flat_map(of_topic).collect();
         let logs: Vec<(PartitionId, SharedLog)> = gone.into_iter().filter_map(|id| self.take_away(id)).collect();
         self.started.ring();
+        let Some(cluster) = &self.cluster else { return self.set_all_aside(logs).await };
+        let (shard, image, removal) = (self.clone(), self.image(), &self.removal);
+        let names: Vec<String> = topics.iter().filter_map(|id| Some(image.topics.get(id)?.name.clone())).collect();
+        let is_stuck = !removal.leaving.borrow().is_empty();
+        removal.leaving.borrow_mut().extend(names.clone());
+        self.io.spawn(Class::Foreground, async move {
+            match shard.set_all_aside(logs).await {
+                Ok(()) => names.iter().for_each(|name| drop(shard.removal.leaving.borrow_mut().take(name))),
+                Err(error) => shard.failure.set(format!("the removal of a topic failed on disk: {error}")),
+            }
+            shard.removal.left.ring();
+        });
+        if !is_stuck {
+            let left = removal.left.until(|| removal.leaving.borrow().is_empty().then_some(()));
+            or(left, self.io.sleep(cluster.patience.retry)).await;
+        }
+        Ok(())
+    }
+
+    /// Completes when no directory of a removed topic has the name of one of these.
+    pub(super) async fn names_are_free(&self, topics: impl Iterator<Item = &Arc<Topic>>) -> io::Result<()> {
+        for topic in topics {
+            let is_free = || (!self.removal.leaving.borrow().contains(&topic.name)).then_some(Ok(()));
+            or(self.removal.left.until(is_free), async { Err(io::Error::other(self.failure.wait().await)) }).await?;
+        }
+        Ok(())
+    }
+
+    async fn set_all_aside(&self, logs: Vec<(PartitionId, SharedLog)>) -> io::Result<()> {
         let (mut doomed, mut changed) = (Vec::with_capacity(logs.len()), BTreeSet::new());
         for (id, log) in logs {
             loop {

@@ -7,6 +7,7 @@ use engine::accounts::Class as Memory;
 use engine::io::sim::CrashKind;
 use engine::io::{Class, Io};
 use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
 use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use futures_lite::future::or;
 
@@ -16,13 +17,18 @@ use super::ms;
 use super::scenarios::{live, with_three_idle};
 use super::scripted::{Client, TOPIC_RESOURCE};
 use crate::cluster::{Broker, Cluster};
-use crate::connection::{Connection, Lost};
+use crate::connection::{Answer, Connection, Lost};
 
 /// Of some 180 bytes for each record.
 fn produce_request(io: &Io, place: Place, records: u64) -> ProduceRequest<'static> {
     let records: Vec<Record> = (0..records).map(|key| (key, Some(19))).collect();
     let batch = load::batch_of(io, &records, (-1, -1, -1), false);
     ProduceRequest { timeout_ms: 30_000, ..load::produce_request(place, batch) }
+}
+
+fn is_acknowledged(answer: &Answer) -> Result<(), Lost> {
+    let told: ProduceResponse<'_> = answer.message();
+    (told.responses[0].partition_responses[0].error_code == 0).then_some(()).ok_or(Lost)
 }
 
 #[test]
@@ -74,7 +80,7 @@ fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
         [busy, quiet].into_iter().for_each(|place| Client { cluster, clients, place }.move_to(&[2, 1, 3], 3));
         cluster.world.hang_disks(hung.broker, ms(40_000));
         let (clients, addresses) = (clients.clone(), super::addresses(cluster));
-        let is_acknowledged = cluster.world.block_on(cluster.clients, move |io| async move {
+        let is_in_time = cluster.world.block_on(cluster.clients, move |io| async move {
             let mut router = clients.router(io.clone(), 0);
             // Its journal has room for some of these, and the queue waits with the next.
             let mut flood = Connection::open(&io, addresses[1], 0).await.expect("it is up");
@@ -89,8 +95,7 @@ fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
                 router.refresh_from(1).await?;
                 let address = addresses.get(router.of(quiet)?.leader as usize - 1).ok_or(Lost)?;
                 let answer = Connection::open(&io, *address, 0).await?.ask(&produce_request(&io, quiet, 1), 11).await?;
-                let told: ProduceResponse<'_> = answer.message();
-                (told.responses[0].partition_responses[0].error_code == 0).then_some(()).ok_or(Lost)
+                is_acknowledged(&answer)
             };
             let insist = async {
                 while produce().await.is_err() {
@@ -104,7 +109,7 @@ fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
             };
             or(insist, late).await
         });
-        assert!(is_acknowledged, "its producer waits for as long as it has said");
+        assert!(is_in_time, "its producer waits for as long as it has said");
         cluster.world.run_for(ms(40_000));
     });
 }
@@ -164,5 +169,35 @@ fn a_voter_whose_disk_hangs_sends_clients_elsewhere_though_it_has_led_nothing() 
         cluster.world.run_for(ms(20_000));
         assert_eq!(is_served(), (true, true));
         [&first, &second].into_iter().for_each(|client| client.move_to(&[1, 2, 3], 3));
+    });
+}
+
+#[test]
+fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
+    with_three_idle(1, Topic::Short, |cluster, clients, _| {
+        let [kept, doomed] = [Topic::Short, Topic::Risky].map(|topic| Client { cluster, clients, place: (topic, 0) });
+        doomed.insist(async |clients, router, place| clients.create(router, place.0.name()).await);
+        kept.move_to(&[1, 2, 3], 3);
+        // So much that it has a directory.
+        (0..20).for_each(|_| doomed.put((0..300).map(|key| (key, Some(19))).collect()));
+        cluster.world.run_for(ms(2_000));
+        cluster.world.hang_disks(cluster.brokers()[1].broker, ms(70_000));
+        doomed.insist(async |_, router, place| {
+            let request = DeleteTopicsRequest {
+                topic_names: vec![place.0.name().into()],
+                timeout_ms: 5_000,
+                ..Default::default()
+            };
+            let answer = router.ask(1, request, 5).await?;
+            (answer.message::<DeleteTopicsResponse<'_>>().responses[0].error_code == 0).then_some(()).ok_or(Lost)
+        });
+        kept.wish(vec![2, 1, 3]);
+        cluster.world.run_for(ms(1_000));
+        // It has to know that it leads, in order to hand over.
+        kept.insist(async |_, router, place| {
+            let answer = router.ask(router.of(place)?.leader, produce_request(&router.io, place, 1), 11).await?;
+            is_acknowledged(&answer)
+        });
+        cluster.world.run_for(ms(70_000));
     });
 }

@@ -151,7 +151,7 @@ impl Clients {
         router.io.sleep(ms(router.chance.below(self.pause_ms))).await;
     }
 
-    async fn create(&self, router: &mut Router, name: &str) -> Result<(), Lost> {
+    pub(super) async fn create(&self, router: &mut Router, name: &str) -> Result<(), Lost> {
         let own: &[(&str, &str)] = match name {
             "keyed" => {
                 &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "200")]

@@ -259,7 +259,7 @@ impl Core {
     }
 
     /// If a connection with another broker has just ended, or a silent one's lease is about to, waits until the metadata have that one
-    /// fenced, or for `longest`.
+    /// fenced; if this one has no lease, until it has; or for `longest`.
     pub async fn after_failover(&self, longest: Duration) {
         let until = self.io().now() + longest;
         while self.config().cluster.is_some()

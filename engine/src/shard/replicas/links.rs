@@ -238,7 +238,11 @@ impl Shard {
         let is_losing = |process: Process| {
             !image.is_fenced(process.broker) && cluster.presence.contacts.borrow().is_losing(now, process, margin)
         };
-        !lost.is_empty() || cluster.links.borrow().values().filter_map(|link| link.process()).any(is_losing)
+        // One that wakes from a pause has the news in its sockets.
+        let may_be_behind = !cluster.presence.contacts.borrow().has_controller(now);
+        may_be_behind
+            || !lost.is_empty()
+            || cluster.links.borrow().values().filter_map(|link| link.process()).any(is_losing)
     }
 
     /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.

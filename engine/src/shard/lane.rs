@@ -282,10 +282,10 @@ impl Shard {
 
     /// What a batch must keep to, or why there is nothing to check.
     fn rules_for(&self, part: &ProducePart) -> Result<BatchRules, Produced> {
-        if !self.takes_appends() {
-            return Err(self.refuse_for_now(part, ErrorCode::KafkaStorageError));
-        }
         let rules = match self.partitions.borrow().get(&part.id) {
+            Some(partition) if partition.leads_in().is_some() && !self.takes_appends() => {
+                Err(ErrorCode::KafkaStorageError)
+            }
             Some(partition) => partition.batch_rules(),
             None => Err(ErrorCode::NotLeaderOrFollower),
         };

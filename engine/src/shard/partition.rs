@@ -345,7 +345,7 @@ impl Partition {
         Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
     }
 
-    /// There is no room for the part now; its producer is going to send it again.
+    /// The part is not taken now; its producer is going to send it again.
     pub(crate) fn note_refused(&mut self, part: &ProducePart) {
         if let Ok(batch) = BatchView::parse(&part.records) {
             self.role.refusals.note(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
@@ -473,13 +473,18 @@ impl Partition {
             let refused = |error| Outcome::Answered(Produced { log_start_offset, ..Produced::refused(error) });
             match log.producers().check(&incoming) {
                 SequenceCheck::Append => {
-                    if !log.producers().knows(producer.id) && self.role.refusals.is_overtaking(&incoming) {
-                        return refused(ErrorCode::OutOfOrderSequenceNumber);
+                    if !log.producers().knows(producer.id)
+                        && let Some(error) = self.role.refusals.hold_back(&incoming)
+                    {
+                        return refused(error);
                     }
                     if let Err(error) = self.check_transaction(&mut log, &incoming, guard) {
                         return refused(error);
                     }
                     self.role.refusals.settled(producer.id);
+                }
+                SequenceCheck::Reject(gap @ ErrorCode::OutOfOrderSequenceNumber) => {
+                    return refused(self.role.refusals.hold_back(&incoming).unwrap_or(gap));
                 }
                 SequenceCheck::Reject(error) => return refused(error),
                 SequenceCheck::Duplicate(original) => {

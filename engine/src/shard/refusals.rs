@@ -1,9 +1,12 @@
-//! Producers whose first batch in a partition was refused for want of room, for now.
+//! Producers of whom a partition has refused a batch for now: for want of room, or as a follower.
 //!
 //! A log takes any sequence from a producer that it does not know, as Kafka's does. So with several batches in
 //! flight, of which the first finds a full disk and the next one room again, the next would be taken before it: a
 //! hole that the first one's repetition cannot fill any more. Here it is remembered which sequence must come first. A
 //! restart forgets it: then the connection is gone too, and the producer begins with its first batch.
+//!
+//! What is in flight behind such a batch is refused for now too. Told that it is out of order, as by Kafka, librdkafka begins a new epoch
+//! and sends all again that it has no answer to, also what is stored.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,7 +15,11 @@ use std::rc::Rc;
 use crate::limits::PRODUCER_NOTE_BYTES;
 use crate::log::producer_memory::{Place, ProducerMemory, Remembers};
 use crate::log::producer_state::Incoming;
+use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
+
+/// So many batches may be in flight behind one that was refused. Further ones are out of order: the log may have lost what they follow.
+const IN_FLIGHT_BEHIND: u8 = 4;
 
 /// See the module.
 pub(super) struct Refusals {
@@ -20,9 +27,10 @@ pub(super) struct Refusals {
     memory: ProducerMemory,
 }
 
-/// By producer id: the epoch, the lowest sequence that was refused, and the producer's place in the memory.
+/// By producer id: the epoch, the lowest sequence that was refused, how many batches have come behind that since, and the producer's
+/// place in the memory.
 #[derive(Default)]
-struct Refused(BTreeMap<i64, (i16, i32, Place)>);
+struct Refused(BTreeMap<i64, (i16, i32, u8, Place)>);
 
 impl Remembers for RefCell<Refused> {
     fn forget(&self, producer_id: i64) -> (Place, usize) {
@@ -44,7 +52,7 @@ impl Refusals {
         }
         let known = self.refused.borrow().0.get(&producer_id).copied();
         let sequence = match known {
-            Some((known, sequence, _)) if known == epoch => sequence.min(first_sequence),
+            Some((known, sequence, ..)) if known == epoch => sequence.min(first_sequence),
             _ => first_sequence,
         };
         let place = match known {
@@ -54,18 +62,27 @@ impl Refusals {
             }
             None => self.memory.enter(&self.refused, producer_id, false, PRODUCER_NOTE_BYTES),
         };
-        self.refused.borrow_mut().0.insert(producer_id, (epoch, sequence, place));
+        self.refused.borrow_mut().0.insert(producer_id, (epoch, sequence, 0, place));
         self.memory.keep_to_bound();
     }
 
-    /// Whether the batch of a producer that the log does not know would overtake one that was refused.
-    pub(super) fn is_overtaking(&self, batch: &Incoming) -> bool {
-        let refused = self.refused.borrow();
-        let refused = refused.0.get(&batch.producer_id);
-        refused.is_some_and(|(epoch, sequence, _)| *epoch == batch.epoch && batch.first_sequence > *sequence)
+    /// What a batch is told that the log is not to take yet, if it would overtake one that was refused.
+    pub(super) fn hold_back(&mut self, batch: &Incoming) -> Option<ErrorCode> {
+        let mut refused = self.refused.borrow_mut();
+        let (epoch, sequence, behind, _) = refused.0.get_mut(&batch.producer_id)?;
+        if *epoch != batch.epoch || batch.first_sequence <= *sequence {
+            return None;
+        }
+        *behind = behind.saturating_add(1);
+        // Clients send it again, and know that it is not stored.
+        Some(if *behind <= IN_FLIGHT_BEHIND {
+            ErrorCode::NotEnoughReplicas
+        } else {
+            ErrorCode::OutOfOrderSequenceNumber
+        })
     }
 
-    /// The log knows the producer from now on.
+    /// The log has taken a batch of the producer.
     pub(super) fn settled(&mut self, producer_id: i64) {
         if let Some((.., place)) = self.refused.borrow_mut().0.remove(&producer_id) {
             self.memory.leave(place, PRODUCER_NOTE_BYTES);
@@ -96,11 +113,14 @@ mod tests {
         refusals.note(7, 0, 3);
         refusals.note(7, 0, 5);
         refusals.note(-1, -1, NO_SEQUENCE);
-        assert!(refusals.is_overtaking(&batch(7, 0, 5)));
-        assert!(!refusals.is_overtaking(&batch(7, 0, 3)), "the one that was refused itself");
-        assert!(!refusals.is_overtaking(&batch(7, 1, 5)), "a new epoch begins anew");
-        assert!(!refusals.is_overtaking(&batch(8, 0, 5)));
+        for _ in 0..IN_FLIGHT_BEHIND {
+            assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::NotEnoughReplicas));
+        }
+        assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::OutOfOrderSequenceNumber));
+        assert!(refusals.hold_back(&batch(7, 0, 3)).is_none(), "the one that was refused itself");
+        assert!(refusals.hold_back(&batch(7, 1, 5)).is_none(), "a new epoch begins anew");
+        assert!(refusals.hold_back(&batch(8, 0, 5)).is_none());
         refusals.settled(7);
-        assert!(!refusals.is_overtaking(&batch(7, 0, 5)));
+        assert!(refusals.hold_back(&batch(7, 0, 5)).is_none());
     }
 }

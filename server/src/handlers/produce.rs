@@ -179,7 +179,8 @@ impl<'b> Checks<'b> {
         if self.duplicates.contains(&(topic.topic_id, &*topic.name, partition)) {
             return Err(ErrorCode::InvalidRequest);
         }
-        route::find_partition(self.broker, found, partition)
+        // A follower's shard refuses it, and remembers that in case it leads when the producer's next batch comes.
+        route::find_any_partition(found, partition)
     }
 }
 

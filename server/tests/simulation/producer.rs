@@ -317,7 +317,7 @@ impl Producer {
             }
             // It may have been appended or not, or the disk is full or failing.
             ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut | ErrorCode::NotLeaderOrFollower => {}
-            ErrorCode::OutOfOrderSequenceNumber if failed[index] => {}
+            ErrorCode::OutOfOrderSequenceNumber | ErrorCode::NotEnoughReplicas if failed[index] => {}
             other => {
                 if !(self.clients.damage && other == ErrorCode::OutOfOrderSequenceNumber) {
                     let what = format!("value {first} is refused: {other:?}");

@@ -1,4 +1,4 @@
-//! What waits for a disk or a replica must not hold up what could be served.
+//! One broker's trouble must not hold up what could be served, nor mislead its clients.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,8 +6,10 @@ use std::rc::Rc;
 use engine::accounts::Class as Memory;
 use engine::io::sim::CrashKind;
 use engine::io::{Class, Io};
+use engine::protocol::ErrorCode;
 use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use engine::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
+use engine::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use engine::protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use futures_lite::future::or;
 
@@ -16,6 +18,7 @@ use super::load::{self, Clients};
 use super::ms;
 use super::scenarios::{live, with_three_idle};
 use super::scripted::{Client, TOPIC_RESOURCE};
+use crate::clients::error;
 use crate::cluster::{Broker, Cluster};
 use crate::connection::{Answer, Connection, Lost};
 
@@ -199,5 +202,54 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
             is_acknowledged(&answer)
         });
         cluster.world.run_for(ms(70_000));
+    });
+}
+
+/// librdkafka gives up all that it has for a topic which a broker does not know.
+#[test]
+fn a_broker_that_wakes_tells_of_a_topic_that_was_made_meanwhile() {
+    with_three_idle(1, Topic::Kept, |cluster, clients, _| {
+        cluster.world.pause(cluster.brokers()[2].broker, ms(20_000));
+        let (io, woken) = (cluster.world.io(cluster.clients, 0), cluster.brokers()[2].address);
+        let new = Client { cluster, clients, place: (Topic::Risky, 0) };
+        new.insist(async |clients, router, place| clients.create(router, place.0.name()).await);
+        cluster.world.run_for(ms(5_000));
+        let names = cluster.world.block_on(cluster.clients, move |_| async move {
+            let mut connection = Connection::open(&io, woken, 0).await.expect("its kernel accepts");
+            let request = MetadataRequest { topics: None, ..Default::default() };
+            let answer = connection.ask(&request, 12).await.expect("it wakes");
+            let topics = answer.message::<MetadataResponse<'_>>().topics;
+            topics.iter().filter_map(|topic| topic.name.as_deref().map(str::to_owned)).collect::<Vec<_>>()
+        });
+        assert_eq!(names, [Topic::Kept, Topic::Risky].map(Topic::name));
+    });
+}
+
+/// Told that it is out of order, librdkafka sends all that it has no answer to under a new epoch, also what is stored.
+#[test]
+fn a_batch_behind_one_that_a_follower_has_refused_is_to_be_sent_again() {
+    with_three_idle(1, Topic::Short, |cluster, clients, _| {
+        let client = Client { cluster, clients, place: (Topic::Short, 0) };
+        let send = |producer_id: i64, sequence: i32, broker: i32| {
+            let (clients, place) = (clients.clone(), client.place);
+            cluster.world.block_on(cluster.clients, move |io| async move {
+                let batch = load::batch_of(&io, &[(0, Some(0))], (producer_id, 0, sequence), false);
+                let answer = clients.router(io, 0).ask(broker, load::produce_request(place, batch), 11).await;
+                let answer = answer.expect("it is answered");
+                let told = &answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0];
+                (error(told.error_code), told.current_leader.leader_id)
+            })
+        };
+        client.move_to(&[1, 2, 3], 3);
+        assert_eq!(send(7, 0, 1).0, ErrorCode::None);
+        // The log knows the first of them, and would take any sequence of the other.
+        let next = [(7, 1), (8, 0)];
+        next.iter().for_each(|(id, at)| assert_eq!(send(*id, *at, 2), (ErrorCode::NotLeaderOrFollower, 1)));
+        client.move_to(&[2, 1, 3], 3);
+        for (id, at) in next {
+            let told = [at + 1, at, at + 1, at + 3].map(|sequence| send(id, sequence, 2).0);
+            let (again, taken) = (ErrorCode::NotEnoughReplicas, ErrorCode::None);
+            assert_eq!(told, [again, taken, taken, ErrorCode::OutOfOrderSequenceNumber]);
+        }
     });
 }

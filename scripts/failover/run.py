@@ -6,7 +6,9 @@ that it led the time counts from the signal to the first acknowledgement of a re
 and transactions count with the slowest of each fault; before the first, --commits offsets are committed.
 
 Nothing tells a client that its broker stands still: by default it waits for it for a minute. For pauses give it less patience,
---set socket.timeout.ms=500 --set request.timeout.ms=500; Java's clients keep theirs, and are only watched for errors. The partitions of others show what the cluster itself takes.
+--set socket.timeout.ms=500 --set request.timeout.ms=500, and have it look for new leaders, --set topic.metadata.refresh.interval.ms=250:
+without that librdkafka 2.16 now and then forgets the leaders that it has just been told, for up to a second. Java's clients keep theirs, and are only watched for errors.
+The partitions of others show what the cluster itself takes.
 """
 
 import argparse

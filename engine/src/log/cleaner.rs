@@ -19,6 +19,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 
+use super::activity::Activity;
 use super::directory;
 use super::drain::SharedLog;
 use super::partition_log::Log;
@@ -97,50 +98,31 @@ pub(crate) struct Plan {
 }
 
 impl Log {
-    /// Whether its topic's `cleanup.policy` has `compact`.
-    pub(crate) fn is_compacted(&self) -> bool {
-        self.config.compaction.is_some()
-    }
-
-    /// Below this its segments may hold less than it had. A follower has its leader's K also for what is in no segment yet.
-    pub(super) fn compacted_end(&self) -> i64 {
-        self.bounds.decided.min(self.drained_end_offset)
-    }
-
     /// Whether a pass is to remove nothing more: the topic is gone, or is to keep all its records from now on.
     pub(crate) fn calls_pass_off(&self) -> bool {
-        self.is_deleted() || !self.is_compacted() || self.is_being_renewed
+        self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
     }
 
     /// Whether damage keeps compaction from some of it (rule K8 of the model `compaction`), or a batch that is too large.
     pub(crate) fn is_kept_from_compaction(&self) -> bool {
         let damage = self.damage_above(self.log_start_offset() - 1);
         let is_behind = |segment: &Segment| segment.sealed && segment.end_offset > damage;
-        let keeps_tombstones = self.bounds.settled.max(self.log_start_offset()) < self.bounds.clean;
-        self.is_compacted() && !self.is_deleted() && (keeps_tombstones || self.segments.iter().any(is_behind))
-    }
-
-    /// A pass begins over all below `end` (rule K2). The log is not cut there any more: a key that the pass has noted would go with
-    /// the cut, and its earlier values with the pass.
-    fn expect_holes(&mut self, end: i64) {
-        assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
-        let holes = if planted!(HolesAtTheBound) { end } else { self.committed_end() };
-        self.bounds.holes = self.bounds.holes.max(holes);
-        self.bounds.decided = self.bounds.decided.max(end);
+        let keeps_tombstones = self.bounds().settled.max(self.log_start_offset()) < self.bounds().clean;
+        self.is_compacted() && !self.is_deleted() && (keeps_tombstones || self.segments().iter().any(is_behind))
     }
 
     /// What compaction has to do at `now_ms`; `None` if nothing is worth it.
     pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
-        let rules = self.config.compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
+        let rules = self.config().compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
         let stable = if planted!(CleanAboveStable) { self.durable_end_offset() } else { self.last_stable_offset() };
         let stable = stable.min(self.damage_above(self.log_start_offset() - 1));
         let is_ripe = |segment: &&Segment| {
             let is_young = rules.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= rules.min_lag_ms;
             segment.sealed && segment.end_offset <= stable && !is_young
         };
-        let segments: Vec<Segment> = self.segments.iter().take_while(is_ripe).copied().collect();
+        let segments: Vec<Segment> = self.segments().iter().take_while(is_ripe).copied().collect();
         let end = segments.last()?.end_offset;
-        let dirty_from = self.bounds.clean.max(self.log_start_offset()).min(end);
+        let dirty_from = self.bounds().clean.max(self.log_start_offset()).min(end);
         let dirty = segments.iter().filter(|segment| segment.end_offset > dirty_from);
         let (all, dirty_bytes) = (
             segments.iter().map(|segment| segment.size).sum::<u64>(),
@@ -151,7 +133,7 @@ impl Log {
         if dirty_ratio > rules.min_dirty_ratio || (dirty_bytes > 0 && is_late) {
             return Some(Plan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
         }
-        let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= self.bounds.settled;
+        let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= self.bounds().settled;
         let due: Vec<Segment> = segments.into_iter().filter(has_due).collect();
         (!due.is_empty()).then_some(Plan { dirty_ratio: 0.0, segments: due, dirty_from: None })
     }
@@ -347,8 +329,8 @@ impl<'a> Pass<'a> {
         let mut pass = Pass {
             means,
             log,
-            rules: log.borrow().config.compaction.ok_or_else(|| invalid("the log is not compacted any more"))?,
-            settled: log.borrow().bounds.settled,
+            rules: log.borrow().config().compaction.ok_or_else(|| invalid("the log is not compacted any more"))?,
+            settled: log.borrow().bounds().settled,
             noted_to: None,
             settles: false,
             passed_over: i64::MAX,
@@ -384,7 +366,7 @@ impl<'a> Pass<'a> {
             segment.end_offset <= log.log_start_offset() && !log.has_segment(segment.name())
         };
         self.rest.retain(|segment| !is_gone(segment));
-        let group = next_group(&mut self.rest, self.log.borrow().config.segment_bytes, self.noted_to.is_some());
+        let group = next_group(&mut self.rest, self.log.borrow().config().segment_bytes, self.noted_to.is_some());
         if !group.is_empty() {
             // The log may have been cut, or its topic deleted.
             return Ok(self.log.borrow().has_segments(&group) && self.rewrite(&group).await?);
@@ -400,9 +382,7 @@ impl<'a> Pass<'a> {
                     self.means.most_batch_bytes
                 );
             }
-            log.bounds.settled = self.settled_by(noted_to);
-            log.bounds.clean = noted_to;
-            log.dirty = true;
+            log.on_compacted(self.settled_by(noted_to), noted_to);
         }
         Ok(false)
     }
@@ -538,9 +518,7 @@ impl<'a> Pass<'a> {
             }
         }
         if self.group.gone > 0 {
-            let mut log = self.log.borrow_mut();
-            log.bounds.gone = log.bounds.gone.max(self.group.gone);
-            log.dirty = true;
+            self.log.borrow_mut().on_tombstones_removed(self.group.gone);
         }
         if active.segment.size == 0 {
             return Ok(None);

@@ -203,9 +203,9 @@ pub(crate) async fn write_waiting(
         // What comes before is in the journal's hands, and gets its place in the segment first.
         is_durable(log, journal, first).await;
         journal.room(EXTENTS_ROOM).await;
-        drain::begin(log, places).await;
+        let guard = drain::begin(log, places).await;
         let result = write_some(io, log, journal, places).await;
-        drain::end(log, places);
+        drain::end(guard, places);
         if let Err(error) = result {
             // A failed flush ends the log. A checkpoint that made room for what waits would believe the next one.
             if DiskFault::of(&error) != DiskFault::Flush {

@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::activity::{Activity, ActivityGuard};
 use super::directory::{self, Claim};
 use super::log_record::LogRecord;
 use super::offset_index::ENTRY_BYTES;
@@ -47,23 +48,21 @@ impl Piece {
 
 /// Drains all that is durable, once a segment that is being closed is. Returns at once if a drain of the log is under way.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
-    places.finished().until(|| (!log.borrow().closing).then_some(())).await;
-    if std::mem::replace(&mut log.borrow_mut().draining, true) {
-        return Ok(());
-    }
+    places.finished().until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
+    let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
     let result = drain_pieces(io, log, places).await;
-    end(log, places);
+    end(guard, places);
     result
 }
 
 /// Waits until no drain of the log is under way, and begins one.
-pub(super) async fn begin(log: &SharedLog, places: &Places) {
-    places.finished().until(|| (!std::mem::replace(&mut log.borrow_mut().draining, true)).then_some(())).await;
+pub(super) async fn begin<'a>(log: &'a SharedLog, places: &Places) -> ActivityGuard<'a> {
+    places.finished().until(|| Log::try_begin(log, Activity::Write)).await
 }
 
-/// Ends it.
-pub(super) fn end(log: &SharedLog, places: &Places) {
-    log.borrow_mut().draining = false;
+/// Ends an activity and wakes the tasks that are waiting to begin one.
+pub(super) fn end(guard: ActivityGuard<'_>, places: &Places) {
+    drop(guard);
     places.finished().ring();
 }
 
@@ -315,20 +314,16 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
 /// `whole`, otherwise what has changed since the last time. `None` if a drain is under way. The caller tells the log
 /// when the checkpoint is durable ([`Log::on_checkpoint`]).
 pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<Option<LogRecord>> {
+    let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(None) };
     let (record, has_news) = {
         let mut log = log.borrow_mut();
-        if log.draining {
-            return Ok(None);
-        }
-        log.draining = true;
         // In a deleted topic's place there may be another one's directory.
         let has_news = has_unflushed(&log) && !log.deleted;
         (say(&mut log, whole), has_news)
     };
     let result = if has_news { flush_drained(io, log).await } else { Ok(()) };
-    let mut log = log.borrow_mut();
-    log.draining = false;
-    log.dirty |= result.is_err();
+    drop(guard);
+    log.borrow_mut().dirty |= result.is_err();
     result?;
     Ok(Some(record))
 }
@@ -337,7 +332,7 @@ pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<O
 /// other.
 pub(crate) fn flushed(log: &SharedLog, whole: bool) -> Option<LogRecord> {
     let mut log = log.borrow_mut();
-    let may_have_news = log.draining || log.segments.active.is_some() || log.directory_dirty;
+    let may_have_news = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
     (!may_have_news).then(|| say(&mut log, whole))
 }
 
@@ -351,24 +346,15 @@ fn say(log: &mut Log, whole: bool) -> LogRecord {
 /// Closes the active segment and gives up the log's place; no drain of the log is under way. The caller tells who waits
 /// for that when this is over. A checkpoint still has to say what has become durable by it.
 pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
-    {
-        let mut log = log.borrow_mut();
-        assert!(!std::mem::replace(&mut log.draining, true), "what is closed is not being written");
-        log.closing = true;
-    }
-    let result = close_active(io, log).await;
-    let mut log = log.borrow_mut();
-    (log.draining, log.closing) = (false, false);
-    result
+    let _guard = Log::try_begin(log, Activity::Close).expect("what is closed is not being written");
+    close_active(io, log).await
 }
 
 /// Gives back the room that the active segment has for more batches, if nobody writes to it.
 pub(crate) async fn trim(log: &SharedLog, places: &Places) -> io::Result<()> {
-    if std::mem::replace(&mut log.borrow_mut().draining, true) {
-        return Ok(());
-    }
+    let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
     let result = trim_active(log).await;
-    end(log, places);
+    end(guard, places);
     result
 }
 

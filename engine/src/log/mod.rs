@@ -9,6 +9,7 @@
 //! Invariant: a byte that was acknowledged is in a durable journal group or in a flushed segment that the
 //! checkpoint names, at every moment. This module knows no replicas, no leaders and no clients.
 
+pub(crate) mod activity;
 pub(crate) mod checkpoint;
 pub(crate) mod cleaner;
 pub(crate) mod copies;

@@ -16,6 +16,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::PartitionId;
+use super::activity::{Activities, Activity};
 use super::cleaner::{Bounds, Compaction};
 use super::direct::Direct;
 use super::directory::Claim;
@@ -27,7 +28,7 @@ use super::producer_changes::ProducerChanges;
 use super::producer_memory::ProducerMemory;
 use super::producer_state::{Ended, ProducerStates};
 use super::retention::Retention;
-use super::segment::{Segment, SegmentName, SegmentWrite};
+use super::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
 use super::segments::Segments;
 use super::tail::{Chunk, Tail};
 use super::transaction_index::AbortedTransaction;
@@ -106,34 +107,24 @@ pub struct Log {
     broken: bool,
     /// Whether the checkpoint lacks something of this log.
     pub(super) dirty: bool,
-    /// Whether a drain is under way; there is at most one.
-    pub(super) draining: bool,
-    /// Whether that is no drain, but the segment being closed.
-    pub(super) closing: bool,
+    /// The background activities that are running on this log.
+    pub(super) activities: Activities,
     /// How far it is compacted.
     pub(super) bounds: Bounds,
     /// How often its end was cut off, and how often durably.
     cuts: (u32, u32),
     /// How many runs were written anew since the start.
-    pub(super) repairs: u32,
-    /// Whether its end is being cut off: it takes no batches.
-    pub(super) is_being_cut: bool,
-    /// Whether it is being emptied, or given other bounds: no pass of compaction is to go on.
-    pub(crate) is_being_renewed: bool,
-    /// Whether compaction is at it, which writes segments that nobody knows yet: no file of it is removed.
-    pub(crate) is_compacted_now: bool,
-    /// Whether files of it are being removed: compaction does not begin.
-    pub(crate) is_pruned_now: bool,
+    repairs: u32,
     /// Whether files were made or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
     /// What is known of its directory.
     pub(super) claim: Claim,
     /// Whether housekeeping looks at it in each round, and when it writes a checkpoint.
-    pub(crate) watched: [bool; 2],
+    watched: [bool; 2],
     /// What of it counts for the core, in bytes.
-    pub(crate) counted_bytes: u64,
+    counted_bytes: u64,
     /// Bytes of segments that it has forgotten, and whose files may still be there.
-    pub(crate) unremoved_bytes: u64,
+    unremoved_bytes: u64,
     /// Whether the topic has been deleted: nothing is written for it any more.
     pub(super) deleted: bool,
     /// What goes past the journal.
@@ -142,6 +133,15 @@ pub struct Log {
     pub(super) extent_bytes: u64,
     /// Those of them of which a checkpoint that is being written says that they are in a segment.
     pub(super) flushed_extent_bytes: u64,
+}
+
+/// A core's list of logs with pending work. Each log tracks its own membership, so an append needs no search.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DirtyList {
+    /// The logs that each housekeeping round visits.
+    Housekeeping,
+    /// The logs that the next checkpoint visits.
+    Checkpoint,
 }
 
 /// So many are counted for a reader whom a transaction keeps from them.
@@ -193,15 +193,10 @@ impl Log {
             suspended: record.suspended,
             broken: false,
             dirty: false,
-            draining: false,
-            closing: false,
+            activities: Activities::default(),
             bounds: record.bounds.at_start(),
             cuts: (record.cut, record.cut),
             repairs: 0,
-            is_being_cut: false,
-            is_being_renewed: false,
-            is_compacted_now: false,
-            is_pruned_now: false,
             directory_dirty: false,
             claim,
             watched: [false; 2],
@@ -334,9 +329,14 @@ impl Log {
         &self.segments
     }
 
-    /// Whether files of segments that it does not have may go: no start would look for them, and nobody makes any.
-    pub(super) fn may_remove_files(&self) -> bool {
-        self.segments.are_as_checkpointed() && !self.is_compacted_now && !self.draining
+    #[cfg(test)]
+    pub(super) fn segments_mut(&mut self) -> &mut [Segment] {
+        self.segments.list_mut()
+    }
+
+    /// The active segment, if it is open and has this name.
+    pub(super) fn active_segment_named(&mut self, name: SegmentName) -> Option<&mut ActiveSegment> {
+        self.segments.active.as_deref_mut().filter(|active| active.segment.name() == name)
     }
 
     /// One past the last tombstone or abort marker that compaction has removed: what tells of aborted records before it may be
@@ -365,10 +365,16 @@ impl Log {
         &self.dir
     }
 
+    /// Whether the log's directory may exist. The directory is created with the first segment.
+    pub(super) fn may_have_dir(&self) -> bool {
+        // One that had a segment once, and has none now, may have a directory.
+        self.claim != Claim::None || self.drained_end_offset > 0
+    }
+
     /// All of its files are in that directory, and have their names there durably.
     pub(super) fn moved_to(&mut self, dir: Rc<Path>) {
         assert!(
-            self.draining && self.is_pruned_now && !self.has_open_segment(),
+            self.is_running(Activity::Move) && !self.has_open_segment(),
             "{}: a log is moved when it is still",
             self.id
         );
@@ -396,6 +402,11 @@ impl Log {
         (self.cut_number(), self.repairs)
     }
 
+    /// Records that a repair has rewritten part of a segment, so that a move in progress copies the segments again.
+    pub(super) fn on_repaired(&mut self) {
+        self.repairs += 1;
+    }
+
     /// The damaged range that holds `offset`, if one does.
     pub(crate) fn damage_at(&self, offset: i64) -> Option<(i64, i64)> {
         self.damaged.iter().copied().find(|(from, to)| (*from..*to).contains(&offset))
@@ -406,13 +417,17 @@ impl Log {
         self.damaged.iter().map(|range| range.0).filter(|from| *from > offset).min().unwrap_or(i64::MAX)
     }
 
+    /// The effective topic configuration.
+    pub(super) fn config(&self) -> &LogConfig {
+        &self.config
+    }
+
     /// New values of the topic's configs.
     pub(crate) fn configure(&mut self, config: LogConfig) {
         self.config = config;
     }
 
     /// One past the last offset that is in a segment.
-    #[cfg(test)]
     pub(crate) fn drained_end_offset(&self) -> i64 {
         self.drained_end_offset
     }
@@ -435,7 +450,7 @@ impl Log {
 
     /// Whether a drain or a flush is under way.
     pub(crate) fn is_draining(&self) -> bool {
-        self.draining
+        !self.may_begin(Activity::Write)
     }
 
     /// The topic is gone: nothing more is written for the log.
@@ -446,7 +461,7 @@ impl Log {
     /// Drops so many of a deleted log's chunks; whether there are more. With the last one all goes that the log has of its core,
     /// however long somebody still has hold of it.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
-        assert!(self.deleted && !self.draining, "{}: its records are wanted", self.id);
+        assert!(self.deleted && !self.is_draining(), "{}: its records are wanted", self.id);
         let has_more = self.tail.drop_first(chunks);
         if !has_more {
             self.undrained.sub(self.undrained.bytes());
@@ -461,9 +476,14 @@ impl Log {
         self.deleted
     }
 
+    /// The durable chunks that are not yet completely in a segment, oldest first.
+    pub(super) fn undrained_chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.tail.from(self.drained_end_offset)
+    }
+
     /// Whether something is durable in the journal alone.
     pub(super) fn has_undrained(&self) -> bool {
-        self.tail.from(self.drained_end_offset).next().is_some()
+        self.undrained_chunks().next().is_some()
     }
 
     /// Whether producers are remembered only because the ends of their transactions are in no segment yet.
@@ -488,6 +508,12 @@ impl Log {
         self.segments.iter().filter(stays).map(|segment| segment.size).sum()
     }
 
+    /// Returns the core's `total` of stored bytes, with this log's previous share replaced by its current share.
+    pub(crate) fn recount_stored_bytes(&mut self, total: u64) -> u64 {
+        let bytes = self.stored_bytes();
+        total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
+    }
+
     /// Bytes of segments that are given up and that it has not forgotten yet.
     pub(crate) fn given_up_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
@@ -502,7 +528,7 @@ impl Log {
 
     /// The oldest journal file that the log still needs.
     pub(crate) fn oldest_journal_file(&self) -> Option<u64> {
-        let files = self.tail.from(self.drained_end_offset).map(|chunk| chunk.file_sequence);
+        let files = self.undrained_chunks().map(|chunk| chunk.file_sequence);
         if planted!(RecycledByEnd) { files.max() } else { files.min() }
     }
 
@@ -587,12 +613,67 @@ impl Log {
 
     /// Forgets the segments all of whose offsets lie before the log's start; gives their bytes, `None` if there were none.
     pub(crate) fn forget_old_segments(&mut self) -> Option<u64> {
-        if !self.draining {
+        if !self.is_draining() {
             self.pass_to_start();
         }
         let given_up = self.segments.give_up(self.old_segments());
         self.dirty |= given_up.is_some();
+        self.unremoved_bytes += given_up.unwrap_or(0);
         given_up
+    }
+
+    /// Bytes of segments that the log no longer lists but whose files may still use disk space.
+    pub(crate) fn unremoved_bytes(&self) -> u64 {
+        self.unremoved_bytes
+    }
+
+    /// Records that a prune has finished. `bytes` is the value of [`Log::unremoved_bytes`] when the prune began.
+    pub(crate) fn on_pruned(&mut self, bytes: u64) {
+        // Somebody else may have tried at the same time.
+        self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
+    }
+
+    /// Applies `change` to the receive time, in seconds, of every segment and every chunk of the tail.
+    pub(super) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
+        self.dirty |= self.segments.change_ages(&change);
+        self.tail.change_ages(change);
+    }
+
+    /// Sets the receive time of a segment whose checkpoint did not record one.
+    pub(super) fn note_age(&mut self, base_offset: i64, received_s: u32) {
+        self.segments.note_age(base_offset, received_s);
+        self.dirty = true;
+    }
+
+    /// Whether its topic's `cleanup.policy` has `compact`.
+    pub(crate) fn is_compacted(&self) -> bool {
+        self.config.compaction.is_some()
+    }
+
+    /// Below this its segments may hold less than it had. A follower has its leader's K also for what is in no segment yet.
+    pub(super) fn compacted_end(&self) -> i64 {
+        self.bounds.decided.min(self.drained_end_offset)
+    }
+
+    /// A pass begins over all below `end` (rule K2). The log is not cut there any more: a key that the pass has noted would go with
+    /// the cut, and its earlier values with the pass.
+    pub(super) fn expect_holes(&mut self, end: i64) {
+        assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
+        let holes = if planted!(HolesAtTheBound) { end } else { self.committed_end() };
+        self.bounds.holes = self.bounds.holes.max(holes);
+        self.bounds.decided = self.bounds.decided.max(end);
+    }
+
+    /// Records the end of a compaction pass, with the new values of [`Bounds::settled`] and [`Bounds::clean`].
+    pub(super) fn on_compacted(&mut self, settled: i64, clean: i64) {
+        self.bounds = Bounds { settled, clean, ..self.bounds };
+        self.dirty = true;
+    }
+
+    /// Records that compaction has removed tombstones or abort markers, the last one just before `end_offset`.
+    pub(super) fn on_tombstones_removed(&mut self, end_offset: i64) {
+        self.bounds.gone = self.bounds.gone.max(end_offset);
+        self.dirty = true;
     }
 
     /// Whether these segments are still the log's.
@@ -610,7 +691,7 @@ impl Log {
 
     /// How many segments lie before the log's start.
     fn old_segments(&self) -> usize {
-        self.segments.old(self.log_start_offset, self.drained_end_offset, self.draining)
+        self.segments.old(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
     /// A log that was given up to its end needs no segment for what is in none yet. No drain is under way, or the caller's own.
@@ -644,8 +725,28 @@ impl Log {
     /// Whether something of it is in no segment, or in one that is to go: otherwise it is as its checkpoint says, or will.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
-        let is_changing = self.is_compacted_now || self.is_being_cut || self.direct.is_open();
+        let is_changing = self.is_running(Activity::Compact) || self.is_being_cut() || self.direct.is_open();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
+    }
+
+    /// Whether the log is marked as a member of `list`.
+    pub(crate) fn is_listed(&self, list: DirtyList) -> bool {
+        self.watched[list as usize]
+    }
+
+    /// Marks the log as a member of `list`. Returns true if it was not a member, so the caller must add it.
+    pub(crate) fn join_list(&mut self, list: DirtyList) -> bool {
+        !std::mem::replace(&mut self.watched[list as usize], true)
+    }
+
+    /// Ends the log's membership of `list` unless work is left. Returns true if the caller must keep the log listed.
+    pub(crate) fn retain_in_list(&mut self, list: DirtyList) -> bool {
+        let has_work = match list {
+            DirtyList::Housekeeping => self.needs_housekeeping(),
+            DirtyList::Checkpoint => !self.deleted && (self.is_dirty() || self.needs_housekeeping()),
+        };
+        self.watched[list as usize] = has_work;
+        has_work
     }
 
     pub(super) fn entry(&self, kind: EntryKind, base_offset: i64, end_offset: i64, received_s: u32) -> Entry {
@@ -675,7 +776,7 @@ impl Log {
 
     /// Chunks that only journal files before `file_sequence` hold.
     pub(crate) fn chunks_before_file(&self, file_sequence: u64) -> Vec<Chunk> {
-        let undrained = self.tail.from(self.drained_end_offset);
+        let undrained = self.undrained_chunks();
         undrained.filter(|chunk| chunk.file_sequence < file_sequence).cloned().collect()
     }
 
@@ -743,7 +844,7 @@ impl Log {
 
     /// Whether it takes no batches because its end is being cut off.
     pub(crate) fn is_being_cut(&self) -> bool {
-        self.is_being_cut
+        self.is_running(Activity::Truncate)
     }
 
     /// Whether no cut is on its way to stable storage.
@@ -751,10 +852,38 @@ impl Log {
         self.deleted || self.cuts.0 == self.cuts.1
     }
 
+    /// Whether the log can end at `at`.
+    pub(super) fn check_cut(&self, at: i64) -> io::Result<()> {
+        if at < self.start_to_be().max(self.bounds.holes) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the log cannot be cut there, only made anew"));
+        }
+        Ok(())
+    }
+
+    /// Rounds `offset` down to the start of its batch, if that batch is in the tail.
+    pub(super) fn batch_boundary(&self, offset: i64) -> i64 {
+        self.tail.boundary(offset)
+    }
+
+    /// Records that the files of a truncated segment have been shortened to the segment's size.
+    pub(super) fn on_excess_removed(&mut self, name: SegmentName) {
+        self.segments.lost_excess(name);
+        self.dirty = true;
+    }
+
+    /// Hides the log's changes from the next checkpoint. Only a planted bug may call this.
+    pub(super) fn skip_next_checkpoint(&mut self) {
+        self.dirty = false;
+    }
+
     /// Cuts off what is at and above `at`, and puts that into the journal, which must have room; gives the log's end. Where a
     /// part of what is drained goes, what is left of it is `below`, and what that leaves out of a run.
     pub(super) fn cut_off(&mut self, journal: &Journal, at: i64, below: Option<(Below, Option<Chunk>)>) -> i64 {
-        assert!(self.is_being_cut && self.is_settled() && self.draining, "{}: a log is cut when it is still", self.id);
+        assert!(
+            self.is_being_cut() && self.is_settled() && self.is_draining(),
+            "{}: a log is cut when it is still",
+            self.id
+        );
         self.cuts.0 += 1;
         match below {
             None => {
@@ -830,7 +959,7 @@ impl Log {
     /// It holds nothing any more, and goes on at `start`. What the journal has of it is of an earlier ownership, once a checkpoint says so.
     pub(super) fn begin_anew(&mut self, start: i64) {
         assert!(
-            self.is_being_cut && self.is_settled() && self.draining,
+            self.is_being_cut() && self.is_settled() && self.is_draining(),
             "{}: a log is emptied when it is still",
             self.id
         );

@@ -11,6 +11,7 @@ use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use super::activity::Activity;
 use super::drain::{self, SharedLog};
 use super::partition_log::Log;
 use crate::accounts::{Accounts, Class, Reservation};
@@ -100,7 +101,7 @@ impl Places {
     /// # Errors
     /// Of the flush of a segment that had to be closed: not the fault of one file.
     pub(super) async fn take(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
-        assert!(log.borrow().draining, "who takes a place is being drained");
+        assert!(log.borrow().is_draining(), "who takes a place is being drained");
         drop(log.borrow_mut().segments.place.take());
         loop {
             if self.taken() < self.0.most && self.has_memory(io.now()) {
@@ -133,7 +134,7 @@ impl Places {
     /// The log written longest ago that can be closed now.
     fn oldest(&self) -> Option<SharedLog> {
         let taken = self.0.taken.borrow();
-        taken.values().filter_map(|taken| taken.log.upgrade()).find(|log| !log.borrow().draining)
+        taken.values().filter_map(|taken| taken.log.upgrade()).find(|log| log.borrow().may_begin(Activity::Close))
     }
 }
 

@@ -8,8 +8,10 @@ use std::io;
 use std::path::Path;
 
 use super::PartitionId;
-use super::directory::{self, Claim, Label};
+use super::activity::Activity;
+use super::directory::{self, Label};
 use super::drain::SharedLog;
+use super::partition_log::Log;
 use super::segment::{Segment, SegmentName};
 use super::truncation;
 use crate::io::{Instant, Io};
@@ -22,28 +24,27 @@ use crate::io::{Instant, Io};
 /// If the directory cannot be read or a file not be removed.
 pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
     directory::check(io, log).await?;
-    // One that had a segment once, and has none now, may have a directory.
-    let may_have_dir = log.borrow().claim != Claim::None || log.borrow().drained_end_offset > 0;
+    let may_have_dir = log.borrow().may_have_dir();
     if !may_have_dir || !directory::is_logs_own(io, log).await? {
         return Ok(true);
     }
+    if log.borrow().is_deleted() {
+        return Ok(true);
+    }
+    if !log.borrow().is_as_checkpointed() {
+        return Ok(false);
+    }
+    // Nobody makes a segment meanwhile, and whoever deletes the topic waits: its name may be another topic's then.
+    let Some(_guard) = Log::try_begin(log, Activity::Prune) else { return Ok(false) };
     let (dir, id, known) = {
-        let mut log = log.borrow_mut();
-        if log.deleted || !log.may_remove_files() {
-            return Ok(log.deleted);
-        }
-        // Nobody makes a segment meanwhile, and whoever deletes the topic waits: its name may be another topic's then.
-        (log.draining, log.is_pruned_now) = (true, true);
-        let known: Vec<SegmentName> = log.segments.iter().map(Segment::name).collect();
-        (log.dir.clone(), log.id, known)
+        let log = log.borrow();
+        let known: Vec<SegmentName> = log.segments().iter().map(Segment::name).collect();
+        (log.dir().clone(), log.id, known)
     };
-    let result = match remove_all_but(io, &dir, id, &known, until).await {
+    match remove_all_but(io, &dir, id, &known, until).await {
         Ok(true) => truncation::remove_excess(io, log).await.map(|()| true),
         unfinished => unfinished,
-    };
-    let mut log = log.borrow_mut();
-    (log.draining, log.is_pruned_now) = (false, false);
-    result
+    }
 }
 
 async fn remove_all_but(

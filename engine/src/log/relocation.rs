@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::PartitionId;
+use super::activity::Activity;
 use super::directory::{self, Label, other_name};
 use super::drain::{self, SharedLog};
 use super::journal::DiskFailure;
+use super::partition_log::Log;
 use super::places::Places;
 use super::prune;
 use super::reader::OpenSegments;
@@ -208,24 +210,17 @@ impl<'a> Relocation<'a> {
     /// If something cannot be read or written: then the log stays where it is.
     pub(crate) async fn finish(&mut self, must: bool) -> io::Result<Moved> {
         let (log, places) = (self.log.clone(), self.means.places);
-        loop {
-            drain::begin(&log, places).await;
-            if !log.borrow().is_compacted_now {
-                break;
-            }
-            drain::end(&log, places);
-            places.finished().until(|| (!log.borrow().is_compacted_now).then_some(())).await;
-        }
+        let guard = places.finished().until(|| Log::try_begin(&log, Activity::Move)).await;
         if !must && self.lacking_bytes() > MOST_COPIED_STILL {
-            drain::end(&log, places);
+            drain::end(guard, places);
             return Ok(Moved::NotYet);
         }
-        log.borrow_mut().is_pruned_now = true;
         let moved = self.finish_still().await;
         // Held for ever where a start could take either directory for the log's.
-        if !self.means.failure.is_set() {
-            log.borrow_mut().is_pruned_now = false;
-            drain::end(&log, places);
+        if self.means.failure.is_set() {
+            guard.hold_permanently();
+        } else {
+            drain::end(guard, places);
         }
         match moved? {
             Some(old) => Ok(Moved::From(old)),

@@ -136,9 +136,9 @@ pub(crate) async fn rewrite(
     bytes: &[u8],
 ) -> io::Result<bool> {
     // Meanwhile nothing is appended to the segment, and it is neither cut nor moved.
-    drain::begin(log, places).await;
+    let guard = drain::begin(log, places).await;
     let written = rewrite_still(io, opened, log, offset, bytes).await;
-    drain::end(log, places);
+    drain::end(guard, places);
     written
 }
 
@@ -171,7 +171,7 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
         file.truncate(length.max(end_position)).await?;
     }
     file.sync().await?;
-    log.borrow_mut().repairs += 1;
+    log.borrow_mut().on_repaired();
     // Readers may have indexes that were made again without these batches.
     opened.forget(log.borrow().id);
     if extent.crc.is_none() {
@@ -190,7 +190,7 @@ async fn forget_hole(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<
 }
 
 fn with_active<T>(log: &SharedLog, segment: &Segment, act: impl FnOnce(&mut ActiveSegment) -> T) -> Option<T> {
-    log.borrow_mut().segments.active.as_deref_mut().filter(|active| active.segment.name() == segment.name()).map(act)
+    log.borrow_mut().active_segment_named(segment.name()).map(act)
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ impl Log {
     /// Where the log is to begin at `now_ms` by its topic's rules; `None` if it stays as it is. Without a time nothing is too
     /// old.
     pub(crate) fn start_to_keep(&mut self, now_ms: Option<i64>) -> Option<i64> {
-        let Retention { ms, bytes, by_record_time } = self.config.retention;
+        let Retention { ms, bytes, by_record_time } = self.config().retention;
         if (ms < 0 && bytes < 0) || self.durable_end_offset() == self.log_start_offset() {
             return None;
         }
@@ -67,7 +67,7 @@ impl Log {
             is_old || u64::try_from(bytes).is_ok_and(|bytes| left - part.bytes >= bytes)
         };
         let (mut left, mut start, mut newest_ms) = (self.size_bytes(), self.log_start_offset(), 0);
-        for segment in self.segments.iter() {
+        for segment in self.segments().iter() {
             let received_ms = match segment.received_s {
                 // Nobody knows; see [`learn_ages`].
                 0 => i64::MAX,
@@ -97,10 +97,10 @@ impl Log {
     /// Whether what is in no segment yet began to come longer ago than a segment may last, and that matters: compaction goes
     /// through segments alone, and to retention it is one part, which each new record makes young again.
     pub(crate) fn is_late_for_segment(&self, now_s: u32) -> bool {
-        let Some(oldest) = self.tail.from(self.drained_end_offset).next() else { return false };
+        let Some(oldest) = self.undrained_chunks().next() else { return false };
         let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
-        let is_overdue = (0..age_ms).contains(&self.config.retention.ms) && self.start_to_be() < oldest.end_offset;
-        age_ms > self.config.segment_ms
+        let is_overdue = (0..age_ms).contains(&self.config().retention.ms) && self.start_to_be() < oldest.end_offset;
+        age_ms > self.config().segment_ms
             && (self.is_compacted() || is_overdue)
             && !self.is_broken()
             && !self.is_deleted()
@@ -108,7 +108,7 @@ impl Log {
 
     /// What is in no segment yet, and came after `newest_ms`.
     fn undrained_part(&self, newest_ms: i64) -> Option<Part> {
-        let chunks = || self.tail.from(self.drained_end_offset);
+        let chunks = || self.undrained_chunks();
         let received_ms = chunks().map(|chunk| i64::from(chunk.received_s) * 1000).max()?;
         let batches = chunks().flat_map(|chunk| batches(&chunk.bytes)).flatten();
         let max_timestamp = batches.map(|batch| batch.max_timestamp()).max()?;
@@ -128,18 +128,8 @@ impl Log {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }
 
-    fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
-        self.dirty |= self.segments.change_ages(&change);
-        self.tail.change_ages(change);
-    }
-
     fn without_age(&self) -> Vec<Segment> {
-        self.segments.iter().copied().filter(|segment| segment.received_s == 0 && segment.size > 0).collect()
-    }
-
-    fn note_age(&mut self, base_offset: i64, received_s: u32) {
-        self.segments.note_age(base_offset, received_s);
-        self.dirty = true;
+        self.segments().iter().copied().filter(|segment| segment.received_s == 0 && segment.size > 0).collect()
     }
 }
 
@@ -251,11 +241,11 @@ mod tests {
     #[test]
     fn a_start_that_knows_of_no_wrong_clock_keeps_what_says_itself_that_it_is_young() {
         let mut log = log(&[10], Retention { ms: 10_000, ..Retention::ALL });
-        log.segments.list_mut()[0].max_timestamp = 1_000_000;
+        log.segments_mut()[0].max_timestamp = 1_000_000;
         assert_eq!(log.start_to_keep(Some(1_010_000)), None);
         assert_eq!(log.start_to_keep(Some(1_010_001)), Some(10));
         // One from the future says nothing.
-        log.segments.list_mut()[0].max_timestamp = i64::MAX;
+        log.segments_mut()[0].max_timestamp = i64::MAX;
         assert_eq!(log.start_to_keep(Some(20_000)), None);
         assert_eq!(log.start_to_keep(Some(20_001)), Some(10));
     }
@@ -265,7 +255,7 @@ mod tests {
     #[test]
     fn an_empty_segment_gives_nothing_up() {
         let mut log = log(&[20], Retention { ms: 10_000, ..Retention::ALL });
-        log.segments.list_mut()[0] = Segment::new(4);
+        log.segments_mut()[0] = Segment::new(4);
         assert_eq!(log.start_to_keep(None), None);
         assert_eq!(log.start_to_keep(Some(1_000_000)), None);
     }

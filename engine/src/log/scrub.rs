@@ -83,7 +83,7 @@ async fn mend_offset_index(io: &Io, log: &SharedLog, segment: &Segment, runs: &[
     let dir = log.borrow().dir().clone();
     let bytes: u64 = runs.iter().map(|run| u64::from(run.length)).sum();
     let are_all = segment.sealed && !segment.has_excess && runs.len() == segment.runs as usize && bytes == segment.size;
-    let is_there = || !log.borrow().is_deleted() && log.borrow().segments.contains(segment);
+    let is_there = || !log.borrow().is_deleted() && log.borrow().segments().contains(segment);
     if !are_all || segment::is_index_whole(io, &dir, segment).await? || !is_there() {
         return Ok(());
     }
@@ -104,8 +104,8 @@ async fn mend_offset_index(io: &Io, log: &SharedLog, segment: &Segment, runs: &[
 async fn mend_transaction_index(io: &Io, log: &SharedLog, end_offset: i64) -> io::Result<()> {
     let (dir, segments) = {
         let log = log.borrow();
-        let count = log.segments.partition_point(|segment| segment.end_offset <= end_offset);
-        (log.dir().to_owned(), log.segments[..count].to_vec())
+        let count = log.segments().partition_point(|segment| segment.end_offset <= end_offset);
+        (log.dir().to_owned(), log.segments()[..count].to_vec())
     };
     let is_worth_it = segments.last().is_some_and(|segment| segment.sealed && segment.aborted > 0);
     if is_worth_it {

@@ -14,6 +14,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::or;
 
+use super::activity::Activity;
 use super::directory;
 use super::drain::{self, SharedLog};
 use super::journal::{DiskFailure, Journal};
@@ -93,11 +94,9 @@ pub(crate) async fn empty(means: &Means<'_>, log: &SharedLog, start: i64) -> io:
 
 /// Runs `work` when no other cut of the log is under way; meanwhile the log takes no batches.
 async fn as_only_cut<T>(means: &Means<'_>, log: &SharedLog, work: impl Future<Output = T>) -> T {
-    let is_free = || (!std::mem::replace(&mut log.borrow_mut().is_being_cut, true)).then_some(());
-    means.places.finished().until(is_free).await;
+    let guard = means.places.finished().until(|| Log::try_begin(log, Activity::Truncate)).await;
     let result = work.await;
-    log.borrow_mut().is_being_cut = false;
-    means.places.finished().ring();
+    drain::end(guard, means.places);
     result
 }
 
@@ -108,13 +107,13 @@ async fn empty_still(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Resu
     };
     loop {
         until(means, is_still).await?;
-        drain::begin(log, means.places).await;
+        let guard = drain::begin(log, means.places).await;
         let is_done = is_still();
         if is_done && !log.borrow().is_deleted() {
             log.borrow_mut().begin_anew(start);
             means.opened.forget(log.borrow().id);
         }
-        drain::end(log, means.places);
+        drain::end(guard, means.places);
         if is_done {
             return Ok(());
         }
@@ -124,13 +123,14 @@ async fn empty_still(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Resu
 async fn truncate_still(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     loop {
         until(means, || log.borrow().is_settled()).await?;
-        drain::begin(log, means.places).await;
+        let guard = drain::begin(log, means.places).await;
         let end = cut(means, log, at).await;
         // After a failure of the journal memory may know of a cut that there never was: no checkpoint is to say so.
         if means.failure.is_set() {
+            guard.hold_permanently();
             return end.and(Err(io::Error::other("the disk has failed")));
         }
-        drain::end(log, means.places);
+        drain::end(guard, means.places);
         match end? {
             Cut::Done(end) => return Ok(end),
             Cut::LacksRoom(bytes) => or(means.journal.room(bytes), failed(means)).await,
@@ -163,9 +163,9 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     if log.borrow().is_deleted() || at >= end {
         return Ok(Cut::Done(end));
     }
-    let at = log.borrow().tail.boundary(at);
+    let at = log.borrow().batch_boundary(at);
     log.borrow().check_cut(at)?;
-    let is_drained = at < log.borrow().drained_end_offset;
+    let is_drained = at < log.borrow().drained_end_offset();
     let below = match is_drained {
         true => {
             drain::close_active(means.io, log).await?;
@@ -200,27 +200,17 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     tracing::info!(partition = %id, end, new_end, "the log's end was cut off");
     until(means, || log.borrow().is_cut_durable() || planted!(CutCountsBeforeDurable)).await?;
     if planted!(CutRecycledEarly) {
-        log.borrow_mut().dirty = false;
+        log.borrow_mut().skip_next_checkpoint();
     }
     Ok(Cut::Done(new_end))
-}
-
-impl Log {
-    /// Whether the log can end at `at`.
-    fn check_cut(&self, at: i64) -> io::Result<()> {
-        if at < self.start_to_be().max(self.bounds.holes) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the log cannot be cut there, only made anew"));
-        }
-        Ok(())
-    }
 }
 
 /// Where the run begins that holds the offset; the offset itself if none does.
 async fn run_start(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
-        let index = log.segments.partition_point(|segment| segment.end_offset <= at);
-        (log.dir().to_owned(), log.segments.get(index).copied())
+        let index = log.segments().partition_point(|segment| segment.end_offset <= at);
+        (log.dir().to_owned(), log.segments().get(index).copied())
     };
     let Some(segment) = segment else { return Ok(at) };
     let _permit = means.opened.permit_for(means.io, log).await?;
@@ -242,7 +232,7 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
     }
     let received_s = {
         let log = log.borrow();
-        log.segments.iter().find(|segment| segment.end_offset > offsets.start).map_or(0, |segment| segment.received_s)
+        log.segments().iter().find(|segment| segment.end_offset > offsets.start).map_or(0, |segment| segment.received_s)
     };
     let bytes = bytes.freeze();
     let chunk = Chunk { base_offset: offsets.start, end_offset, bytes, file_sequence: u64::MAX, received_s };
@@ -257,8 +247,8 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
 async fn below(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<(Below, Option<DamagedAt>)> {
     let (dir, segments) = {
         let log = log.borrow();
-        let count = log.segments.partition_point(|segment| segment.end_offset <= at);
-        (log.dir().to_owned(), log.segments[..log.segments.len().min(count + 1)].to_vec())
+        let count = log.segments().partition_point(|segment| segment.end_offset <= at);
+        (log.dir().to_owned(), log.segments()[..log.segments().len().min(count + 1)].to_vec())
     };
     let segment = *segments.last().expect("what is drained is in a segment");
     let (producers, damage) = producers_at(io, opened, &dir, &segments, at).await?;
@@ -360,15 +350,13 @@ pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog
 /// If the disk fails.
 pub(super) async fn remove_excess(io: &Io, log: &SharedLog) -> io::Result<()> {
     loop {
-        let next = |log: &Log| log.segments.iter().find(|segment| segment.has_excess).copied();
+        let next = |log: &Log| log.segments().iter().find(|segment| segment.has_excess).copied();
         let (Some(segment), dir) = (next(&log.borrow()), log.borrow().dir().to_owned()) else { return Ok(()) };
         match segment::cut_files(io, &dir, &segment).await {
             // It is as short as it can be.
             Err(error) if DiskFault::is_of_file(&error) => {}
             cut => cut?,
         }
-        let mut log = log.borrow_mut();
-        log.segments.lost_excess(segment.name());
-        log.dirty = true;
+        log.borrow_mut().on_excess_removed(segment.name());
     }
 }

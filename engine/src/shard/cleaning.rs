@@ -14,9 +14,10 @@ use crate::accounts::Class as Memory;
 use crate::io::fault::DiskFault;
 use crate::io::{Instant, Pace};
 use crate::limits::{LEAST_CLEANED_BATCH_BYTES, MOST_CLEANED_BATCH_BYTES};
-use crate::log::PartitionId;
+use crate::log::activity::{Activity, ActivityGuard};
 use crate::log::cleaner::{Done, Means, Pass, Plan, Traffic};
 use crate::log::drain::SharedLog;
+use crate::log::{Log, PartitionId};
 
 /// How long a log is left alone that cannot be gone through.
 const RETRY: Duration = Duration::from_mins(10);
@@ -131,7 +132,7 @@ impl Shard {
         self.compacting.set(Some(log.borrow().id));
         let result = self.make_pass(&means, log, plan).await;
         self.compacting.set(None);
-        self.note_compaction(log, false);
+        self.note_compaction(log);
         self.house.outdated.borrow_mut().push(log.clone());
         self.house.bell.ring();
         // A flush that has failed voids what was written before it.
@@ -146,8 +147,8 @@ impl Shard {
     async fn make_pass(&self, means: &Means<'_>, log: &SharedLog, plan: Plan) -> io::Result<()> {
         // It only reads: retention goes on meanwhile.
         let mut pass = Pass::begin(means, log, plan).await?;
-        self.begin_compaction(log).await;
         loop {
+            let guard = self.begin_compaction(log).await;
             if self.gate.disk_full.get() {
                 return Err(io::Error::from_raw_os_error(libc::ENOSPC));
             }
@@ -162,13 +163,14 @@ impl Shard {
                 tracing::debug!(partition = %log.borrow().id, read_bytes, written_bytes, "a log was compacted");
                 return Ok(());
             }
+            drop(guard);
             self.give_up_replaced(log).await;
         }
     }
 
     /// Has the files of what was replaced removed, for a turn at least, so that a pass takes little more room than a segment's.
     async fn give_up_replaced(&self, log: &SharedLog) {
-        self.note_compaction(log, false);
+        self.note_compaction(log);
         // What retention has taken meanwhile goes now too: housekeeping may not come to it before the next group begins.
         let old = self.forget_old_segments();
         self.house.outdated.borrow_mut().extend(old);
@@ -177,18 +179,17 @@ impl Shard {
         let are_gone = self.drained.until(|| log.borrow().is_as_checkpointed().then_some(()));
         futures_lite::future::or(are_gone, async { drop(self.failure.wait().await) }).await;
         self.prune(log).await;
-        self.begin_compaction(log).await;
     }
 
-    async fn begin_compaction(&self, log: &SharedLog) {
-        self.drained.until(|| (!log.borrow().is_pruned_now).then_some(())).await;
-        self.note_compaction(log, true);
+    async fn begin_compaction<'a>(&self, log: &'a SharedLog) -> ActivityGuard<'a> {
+        let guard = self.drained.until(|| Log::try_begin(log, Activity::Compact)).await;
+        self.note_compaction(log);
+        guard
     }
 
     /// While a log is being compacted, and after it, checkpoints look at it: its segments change.
-    fn note_compaction(&self, log: &SharedLog, is_compacted_now: bool) {
+    fn note_compaction(&self, log: &SharedLog) {
         let mut state = log.borrow_mut();
-        state.is_compacted_now = is_compacted_now;
         self.watched.touch(log, &mut state);
         // A move may wait for its end.
         self.drained.ring();

@@ -204,7 +204,7 @@ impl Shard {
         }
         for (id, log) in leaving {
             let Some(number) = self.data_dir_of(id) else { continue };
-            data_dirs[number].going += log.borrow().unremoved_bytes;
+            data_dirs[number].going += log.borrow().unremoved_bytes();
         }
         DiskReply::Use { bytes, data_dirs }
     }

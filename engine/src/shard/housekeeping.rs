@@ -21,6 +21,7 @@ use crate::limits::{
     TAIL_BUFFERS_AT_ONCE,
 };
 use crate::log::PartitionId;
+use crate::log::activity::Activity;
 use crate::log::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::drain::{self, SharedLog};
 use crate::log::log_record::LogRecord;
@@ -129,7 +130,7 @@ impl Shard {
                 || self.journal.has_full_large_file()
                 || self.journal.files_in_use() > JOURNAL_FILES / 4
                 || self.journal.written_bytes() - self.house.checkpointed.get() > self.house.most_replayed;
-            let may_go = self.house.outdated.borrow().iter().any(|log| !log.borrow().is_compacted_now);
+            let may_go = self.house.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
             let is_wanted = self.house.durable.get() < self.house.wanted.get();
             if (fills && has_room || may_go || is_wanted) && self.try_checkpoint(may_go).await {
                 // Removal gets as much time as the drains had, so that files go as fast as they come.
@@ -197,12 +198,11 @@ impl Shard {
         logs.retain(|log| {
             let mut state = log.borrow_mut();
             // Compaction is to find them as they were when it is over with them.
-            let bytes = if state.is_compacted_now { None } else { state.forget_old_segments() };
+            let bytes = if state.is_running(Activity::Compact) { None } else { state.forget_old_segments() };
             let Some(bytes) = bytes else { return false };
             // Somebody may have removed files of it when the last checkpoint looked, and then it had nothing to say.
             self.watched.touch(log, &mut state);
             self.io.stats().housekeeping.given_up_bytes.add(bytes);
-            state.unremoved_bytes += bytes;
             true
         });
         logs
@@ -240,12 +240,10 @@ impl Shard {
     /// What cannot be removed only takes room: it is tried again after the next start.
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
         self.opened.forget(log.borrow().id);
-        let bytes = log.borrow().unremoved_bytes;
+        let bytes = log.borrow().unremoved_bytes();
         let removed = prune::remove_unknown_files(&self.io, log, until).await;
         if !matches!(removed, Ok(false)) {
-            let mut log = log.borrow_mut();
-            // Somebody else may have tried at the same time.
-            log.unremoved_bytes = log.unremoved_bytes.saturating_sub(bytes);
+            log.borrow_mut().on_pruned(bytes);
         }
         // It may have forgotten what was behind a cut.
         if log.borrow().is_changed() {

@@ -7,10 +7,7 @@ use std::cell::{Cell, RefCell};
 
 use crate::log::Log;
 use crate::log::drain::SharedLog;
-
-/// Places in [`Log::watched`].
-const IN_ROUNDS: usize = 0;
-const IN_CHECKPOINT: usize = 1;
+use crate::log::partition_log::DirtyList;
 
 /// See the module.
 #[derive(Default)]
@@ -31,8 +28,8 @@ impl Watched {
 
     /// Something of the log has become durable. `log` is what `shared` holds.
     pub(super) fn touch(&self, shared: &SharedLog, log: &mut Log) {
-        for (place, list) in [(IN_ROUNDS, &self.busy), (IN_CHECKPOINT, &self.changed)] {
-            if !std::mem::replace(&mut log.watched[place], true) {
+        for (place, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
+            if log.join_list(place) {
                 list.borrow_mut().push(shared.clone());
             }
         }
@@ -44,17 +41,14 @@ impl Watched {
         busy.retain(|log| {
             let mut log = log.borrow_mut();
             self.count(&mut log);
-            log.watched[IN_ROUNDS] = log.needs_housekeeping();
-            log.watched[IN_ROUNDS]
+            log.retain_in_list(DirtyList::Housekeeping)
         });
         busy.clone()
     }
 
     /// Counts anew what the log has in segments.
     pub(super) fn count(&self, log: &mut Log) {
-        let bytes = log.stored_bytes();
-        let before = std::mem::replace(&mut log.counted_bytes, bytes);
-        self.bytes.set(self.bytes.get() - before + bytes);
+        self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
     }
 
     /// What all logs have in segments, in bytes.
@@ -70,11 +64,7 @@ impl Watched {
 
     /// A checkpoint is durable: what it says needs no other.
     pub(super) fn on_checkpoint(&self) {
-        self.changed.borrow_mut().retain(|log| {
-            let mut log = log.borrow_mut();
-            log.watched[IN_CHECKPOINT] = !log.is_deleted() && (log.is_dirty() || log.needs_housekeeping());
-            log.watched[IN_CHECKPOINT]
-        });
+        self.changed.borrow_mut().retain(|log| log.borrow_mut().retain_in_list(DirtyList::Checkpoint));
     }
 
     /// Lets go of the logs of deleted topics.
@@ -86,6 +76,6 @@ impl Watched {
 
     /// Whether the checkpoint would miss what it lacks of the log.
     pub(super) fn misses(log: &Log) -> bool {
-        log.is_changed() && !log.is_deleted() && !log.watched[IN_CHECKPOINT]
+        log.is_changed() && !log.is_deleted() && !log.is_listed(DirtyList::Checkpoint)
     }
 }

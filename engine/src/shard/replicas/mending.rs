@@ -10,8 +10,9 @@ use std::time::Duration;
 use super::{Replicated, view};
 use crate::io::Class;
 use crate::io::fault::DiskFault;
+use crate::log::activity::Activity;
 use crate::log::drain::SharedLog;
-use crate::log::{CompactionBounds, PartitionId, truncation};
+use crate::log::{CompactionBounds, Log, PartitionId, truncation};
 use crate::metadata::MetadataDelta;
 use crate::shard::Shard;
 
@@ -78,11 +79,11 @@ impl Shard {
 
     async fn empty(self: &Rc<Shard>, log: &SharedLog, start: i64) -> io::Result<()> {
         let id = log.borrow().id;
-        log.borrow_mut().is_being_renewed = true;
+        let guard = Log::try_begin(log, Activity::Reset).expect("no activity excludes a reset");
         self.drained.until(|| (self.compacting.get() != Some(id)).then_some(())).await;
         self.watched.touch(log, &mut log.borrow_mut());
         let emptied = truncation::empty(&self.means_of_cut(id), log, start).await;
-        log.borrow_mut().is_being_renewed = false;
+        drop(guard);
         if emptied.as_ref().is_err_and(|error| DiskFault::of(error) == DiskFault::Flush) {
             self.failure.set("a flush failed while a log was emptied".to_owned());
         }

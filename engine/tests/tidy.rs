@@ -18,6 +18,9 @@ const LAYERS: &[&[&str]] = &[
     &["inspect"],
 ];
 
+/// The folders of `engine/src/log`, lowest first. A folder may import only from the folders before it.
+const LOG_FOLDERS: &[&str] = &["journal", "producers", "segment", "recovery", "partition", "maintenance"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the engine is in the workspace").to_owned()
 }
@@ -134,6 +137,48 @@ fn layers_point_one_way() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let all: BTreeSet<_> = modules("engine/src").into_keys().filter_map(|path| path.first().cloned()).collect();
     assert!(all.iter().all(|top| rank(top).is_some()), "each has its layer: {all:?}");
+}
+
+/// Maps each name that `log/mod.rs` imports or re-exports from one of its folders to that folder.
+fn log_reexports(code: &str) -> BTreeMap<&str, &str> {
+    let mut folders = BTreeMap::new();
+    for (_, import) in code.split(';').filter_map(|statement| statement.split_once("use ")) {
+        let import = import.trim_start_matches("crate::log::").trim_start_matches("self::");
+        assert!(!import.contains('*') && !import.starts_with('{'), "expected named items of one folder: {import}");
+        let Some(folder) = import.split("::").next().filter(|first| LOG_FOLDERS.contains(first)) else { continue };
+        // The last word of an item is its name or its alias.
+        let names =
+            import.split(',').filter_map(|item| item.rsplit([' ', '\n', ':', '{', '}']).find(|word| !word.is_empty()));
+        folders.extend(names.map(|name| (name, folder)));
+    }
+    folders
+}
+
+#[test]
+fn log_folders_import_only_from_lower_folders() {
+    let modules = modules("engine/src");
+    let reexports = log_reexports(&modules[&vec!["log".to_owned()]]);
+    assert_eq!(reexports.get("Log"), Some(&"partition"), "the re-exports of log/mod.rs were not recognized");
+    let rank = |name: &str| LOG_FOLDERS.iter().position(|folder| *folder == name);
+    let mut violations = Vec::new();
+    for (here, code) in modules.iter().filter(|(here, _)| here.len() > 1 && here[0] == "log") {
+        let own = rank(&here[1]).unwrap_or_else(|| panic!("log::{} is not listed in LOG_FOLDERS", here[1]));
+        for path in named(&code.replace("pub(in crate::log)", ""), here) {
+            let is_allowed = match path.as_slice() {
+                // Importing `log` itself or `log::*` would hide which folders are used.
+                [top] => top != "log",
+                [top, name, ..] if top == "log" => {
+                    let folder = reexports.get(name.as_str()).copied().unwrap_or(name);
+                    rank(folder).is_none_or(|used| used <= own)
+                }
+                _ => true,
+            };
+            if !is_allowed {
+                violations.push(format!("{} uses {}", here.join("::"), path.join("::")));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]

@@ -16,12 +16,12 @@ pub use verify::{Progress, verify};
 
 use crate::io::Io;
 use crate::log::PartitionId;
-use crate::log::checkpoint::{self, Contents};
-use crate::log::log_record::LogRecord;
-use crate::log::metadata_log::MetadataLog;
 use crate::log::recovery;
+use crate::log::recovery::checkpoint::{self, Contents};
+use crate::log::recovery::log_checkpoint::LogRecord;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::quorum::METADATA_DIRECTORY;
+use crate::quorum::storage::metadata_log::MetadataLog;
 
 /// A value of a [`Line`].
 #[derive(Debug, Clone, PartialEq, Eq)]

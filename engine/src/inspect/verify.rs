@@ -9,14 +9,11 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
-use crate::log::checkpoint;
-use crate::log::directory::{Contents, Label, other_name};
-use crate::log::log_record::LogRecord;
-use crate::log::producer_snapshot;
-use crate::log::reader::check_runs;
-use crate::log::recovery;
-use crate::log::segment::{self, SavedProducers, Segment};
-use crate::log::transaction_index;
+use crate::log::partition::directory::{Contents, Label, other_name};
+use crate::log::partition::reader::check_runs;
+use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::recovery::{self, checkpoint};
+use crate::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
 use crate::metadata::MetadataImage;
 use crate::node::losses;
 use crate::protocol::Uuid;
@@ -178,8 +175,9 @@ async fn verify_segment(
     runs.extend(segment.open_run);
     let (mut at, mut next) = (0, segment.base_offset);
     while at < runs.len() {
-        let fits =
-            |run: &&crate::log::offset_index::Run| run.end_position() - runs[at].position <= DISK_READ_BYTES as u64;
+        let fits = |run: &&crate::log::segment::offset_index::Run| {
+            run.end_position() - runs[at].position <= DISK_READ_BYTES as u64
+        };
         let count = runs[at..].iter().take_while(fits).count().max(1);
         let whole = check_runs(io, &file, &runs[at..at + count]).await?;
         for (run, is_whole) in runs[at..at + count].iter().zip(whole) {

@@ -9,46 +9,19 @@
 //! Invariant: a byte that was acknowledged is in a durable journal group or in a flushed segment that the
 //! checkpoint names, at every moment. This module knows no replicas, no leaders and no clients.
 
-pub(crate) mod activity;
-pub(crate) mod checkpoint;
-pub(crate) mod cleaner;
-pub(crate) mod copies;
-pub(crate) mod direct;
-pub mod directory;
-pub(crate) mod drain;
-pub mod group;
+// Each folder imports only from the folders before it in this list, which `engine/tests/tidy.rs` enforces:
+// journal, producers, segment, recovery, partition, maintenance.
 pub mod journal;
-pub(crate) mod leader_epochs;
-pub(crate) mod log_record;
-pub(crate) mod metadata_log;
-pub(crate) mod offset_index;
-pub(crate) mod partition_log;
-pub(crate) mod places;
-pub(crate) mod producer_changes;
-pub(crate) mod producer_memory;
-pub(crate) mod producer_snapshot;
-pub(crate) mod producer_state;
-pub(crate) mod prune;
-pub(crate) mod reader;
+pub(crate) mod maintenance;
+pub mod partition;
+pub(crate) mod producers;
 pub(crate) mod recovery;
-pub(crate) mod relocation;
-pub(crate) mod repair;
-pub(crate) mod reserve;
-pub(crate) mod retention;
-pub(crate) mod scan;
-pub(crate) mod scrub;
 pub(crate) mod segment;
-pub(crate) mod segments;
-pub(crate) mod tail;
-pub(crate) mod tail_cache;
-pub(crate) mod transaction_index;
-pub(crate) mod truncation;
-pub(crate) mod undrained;
 
-pub use cleaner::Bounds as CompactionBounds;
-pub use leader_epochs::LeaderEpochs;
-pub use log_record::Committed;
-pub use partition_log::Log;
+pub use partition::Log;
+pub use recovery::compaction_bounds::Bounds as CompactionBounds;
+pub use recovery::leader_epochs::LeaderEpochs;
+pub use recovery::log_checkpoint::Committed;
 
 use crate::link::field::fields;
 use crate::protocol::Uuid;

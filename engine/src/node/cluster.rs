@@ -23,8 +23,7 @@ use crate::limits::most_strangers;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::PartitionId;
-use crate::log::log_record::LogRecord;
-use crate::log::metadata_log::MetadataLog;
+use crate::log::recovery::log_checkpoint::LogRecord;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Profile};
@@ -32,6 +31,7 @@ use crate::metadata::features::own_profile;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{Member, MemberConfig, News};
+use crate::quorum::storage::metadata_log::MetadataLog;
 use crate::shard::Shard;
 
 /// A broker that is to stop waits so long for others to take its partitions.

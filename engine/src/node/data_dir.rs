@@ -15,13 +15,13 @@ use super::{NodeConfig, StartError, identity};
 use crate::accounts;
 use crate::io::{Io, OpenMode};
 use crate::limits::CHECKPOINT_RESERVE_BYTES;
-use crate::log::directory::partition_of_other;
 use crate::log::journal::lock;
-use crate::log::metadata_log::MetadataLog;
+use crate::log::journal::reserve::Reserve;
+use crate::log::partition::directory::partition_of_other;
 use crate::log::recovery;
-use crate::log::reserve::Reserve;
 use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
+use crate::quorum::storage::metadata_log::MetadataLog;
 
 /// Makes a directory if it is not there. Its name is flushed also if it is: an earlier start may have been
 /// killed before it came to that, and what is then put into the directory is no safer than its name.

@@ -38,7 +38,7 @@ use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES};
 use crate::log::journal::DiskFailure;
-use crate::log::reserve::bytes_of_start;
+use crate::log::journal::reserve::bytes_of_start;
 use crate::metadata::Settings;
 
 /// How a broker is laid out. The same on all of its cores.

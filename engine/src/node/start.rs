@@ -25,8 +25,8 @@ use super::meta_properties::Directories;
 use super::strays::{LostJournals, Places, Survey};
 use super::{StartError, identity};
 use crate::io::{Class, File};
+use crate::log::journal::reserve::Reserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
-use crate::log::reserve::Reserve;
 use crate::metadata::MetadataImage;
 
 /// Where a broker has its metadata from.

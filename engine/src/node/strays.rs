@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use crate::io::Io;
 use crate::io::fault::despite_lacks;
 use crate::log::PartitionId;
-use crate::log::directory::{self, Contents, Label, other_name, partition_of_other};
+use crate::log::maintenance::relocation::partition_of_copy;
+use crate::log::partition::directory::{self, Contents, Label, other_name, partition_of_other};
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
-use crate::log::relocation::partition_of_copy;
 use crate::log::segment::{Segment, SegmentName};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::Uuid;
@@ -407,7 +407,7 @@ pub(super) fn looks_like_partition(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::log_record::LogRecord;
+    use crate::log::recovery::log_checkpoint::LogRecord;
     use crate::metadata::MetadataRecord;
     use crate::metadata::partitions::PartitionState;
 

@@ -22,10 +22,10 @@ use crate::io::{Class, Io, OpenMode};
 use crate::limits::{
     COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, LEAST_MEMORY_PER_CORE, POOL_SHARE, largest_batch, segment_descriptors,
 };
-use crate::log::checkpoint::{self, Checkpoint};
+use crate::log::journal::reserve::Reserve;
 use crate::log::journal::{Journal, JournalConfig, JournalStart, lock};
+use crate::log::recovery::checkpoint::{self, Checkpoint};
 use crate::log::recovery::{self, Reading, RecoveredJournal};
-use crate::log::reserve::Reserve;
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::in_force::{TopicConfig, TopicConfigs};
 use crate::protocol::Uuid;

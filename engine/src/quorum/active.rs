@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::message::SnapshotPart;
-use super::raft_log::ENTRY_BYTES;
+use super::storage::raft_log::ENTRY_BYTES;
 use super::{MAX_REQUESTS_PER_COMMIT, too_many_changes};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::{Admission, Sessions};

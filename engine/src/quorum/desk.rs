@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::active::{Active, Asker};
 use super::message::{Ask, Beat, Message, SnapshotPart};
-use super::raft_log::RaftLog;
 use super::snapshot_batches;
+use super::storage::raft_log::RaftLog;
 use crate::controller::voters::{NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};

@@ -13,9 +13,9 @@ mod forwarder;
 pub mod founding;
 pub mod member;
 mod message;
-mod raft_log;
 pub mod rescue;
 mod round;
+pub(crate) mod storage;
 mod voter;
 
 use std::io;
@@ -27,13 +27,13 @@ use thiserror::Error;
 
 use crate::controller::{Bounds, Controller, ControllerReply, ControllerRequest, Decision};
 use crate::io::{Io, Pace};
-use crate::log::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 use crate::metadata::image::ApplyError;
 use crate::metadata::records::{self, RecordError};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::{ErrorCode, Refusal};
+use storage::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 
-pub(crate) use raft_log::committed_records;
+pub(crate) use storage::raft_log::committed_records;
 
 /// The directory of the metadata log in the data directory. No topic can have such a name.
 pub(crate) const METADATA_DIRECTORY: &str = "@metadata";
@@ -100,7 +100,7 @@ impl Quorum {
         for repair in &recovered.repairs {
             tracing::warn!("{repair}");
         }
-        if raft_log::are_notes(&recovered.batches) {
+        if storage::raft_log::are_notes(&recovered.batches) {
             return Err(QuorumError::OfCluster(path));
         }
         let mut controller = Controller::new(settings);

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use super::founding::{Founding, Identity};
-use super::raft_log::{Note, RaftLog};
+use super::storage::raft_log::{Note, RaftLog};
 use crate::io::Io;
 use crate::metadata::brokers::{Broker, Fence, Standing, Voter};
 use crate::metadata::partitions::{EPOCH_LEAP, NO_LEADER, PartitionState};

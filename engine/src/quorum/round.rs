@@ -17,7 +17,8 @@ use super::forwarder::Heard;
 use super::founding::{Founder, Founding, Hello, Identity, Wait};
 use super::member::{Member, MemberConfig};
 use super::message::{Beat, Lease, Message, Word};
-use super::raft_log::{Note, RaftLog};
+use super::storage::metadata_log::COMPACT_AFTER_BYTES;
+use super::storage::raft_log::{Note, RaftLog};
 use super::voter::Voter;
 use crate::controller::sessions::Sessions;
 use crate::controller::{Controller, ControllerReply};
@@ -25,7 +26,6 @@ use crate::io::{Instant, Io};
 use crate::link::connection::CONNECT_PAUSE;
 use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, Peers};
-use crate::log::metadata_log::COMPACT_AFTER_BYTES;
 use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
 /// The longest time between two rounds.

@@ -22,7 +22,7 @@ use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
 use super::active::Active;
 use super::founding::Founding;
-use super::raft_log::{Note, RaftLog, quorum_id};
+use super::storage::raft_log::{Note, RaftLog, quorum_id};
 use crate::io::{Class, Instant, Io};
 use crate::link::field::{Encoder, Field};
 use crate::metadata::MetadataImage;

@@ -6,10 +6,13 @@ use bytes::Bytes;
 
 use crate::shard::Shard;
 
-use crate::log::checkpoint::Checkpoint;
-use crate::log::group::Entry;
-use crate::log::recovery::{self, Piece};
-use crate::log::{Log, PartitionId, directory, truncation};
+use crate::log::journal::commit_group::Entry;
+use crate::log::maintenance::truncation;
+use crate::log::partition::directory;
+use crate::log::recovery::Piece;
+use crate::log::recovery::checkpoint::Checkpoint;
+use crate::log::segment::chunk::batches_in;
+use crate::log::{Log, PartitionId};
 use crate::metadata::MetadataImage;
 use crate::metadata::configs::in_force::TopicConfigs;
 use crate::record::batch::batches;
@@ -29,12 +32,8 @@ impl Shard {
                     let dir = log.borrow().dir().clone();
                     match extent.read(&self.io, &dir, id).await? {
                         Some(bytes) => {
-                            self.adopt_bytes(
-                                id,
-                                &entry,
-                                &recovery::batches_in(&bytes, entry.base_offset..entry.end_offset),
-                            )
-                            .await?
+                            self.adopt_bytes(id, &entry, &batches_in(&bytes, entry.base_offset..entry.end_offset))
+                                .await?
                         }
                         None => self.adopt_damage(id, entry.end_offset).await,
                     }

@@ -8,9 +8,8 @@ use std::rc::Rc;
 
 use crate::io::Class;
 use crate::limits::{DRAIN_BYTES, TAIL_BUFFERS_AT_ONCE};
-use crate::log::direct;
-use crate::log::drain::SharedLog;
-use crate::log::group::EntryKind;
+use crate::log::journal::commit_group::EntryKind;
+use crate::log::partition::{SharedLog, direct};
 use crate::protocol::ErrorCode;
 use crate::record::Validated;
 

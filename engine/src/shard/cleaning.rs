@@ -2,7 +2,7 @@
 //!
 //! Each `log.cleaner.backoff.ms` the log with the greatest part that is not clean goes first, until none is worth it. One
 //! that cannot be gone through is named in the log and in a figure, and tried again later; it holds up no other. What a pass
-//! does, [`crate::log::cleaner`] says.
+//! does, [`crate::log::maintenance::cleaner`] says.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,9 +14,9 @@ use crate::accounts::Class as Memory;
 use crate::io::fault::DiskFault;
 use crate::io::{Instant, Pace};
 use crate::limits::{LEAST_CLEANED_BATCH_BYTES, MOST_CLEANED_BATCH_BYTES};
-use crate::log::activity::{Activity, ActivityGuard};
-use crate::log::cleaner::{Done, Means, Pass, Plan, Traffic};
-use crate::log::drain::SharedLog;
+use crate::log::maintenance::cleaner::{Done, Means, Pass, Plan, Traffic};
+use crate::log::partition::SharedLog;
+use crate::log::partition::activity::{Activity, ActivityGuard};
 use crate::log::{Log, PartitionId};
 
 /// How long a log is left alone that cannot be gone through.

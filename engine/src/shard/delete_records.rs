@@ -7,7 +7,7 @@ use super::Shard;
 use super::message::{DeleteRecords, DeletedRecords, LogSize, PartitionId};
 use super::partition::Partition;
 use crate::io::{Instant, Pace};
-use crate::log::drain::SharedLog;
+use crate::log::partition::SharedLog;
 use crate::protocol::ErrorCode;
 
 impl Shard {

@@ -12,7 +12,7 @@ use super::partition::Partition;
 use super::{Shard, logs};
 use crate::io::{DiskSpace, Instant, Pace};
 use crate::log::PartitionId;
-use crate::log::drain::SharedLog;
+use crate::log::partition::SharedLog;
 
 /// How much of the disk a broker may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,12 +21,12 @@ use crate::limits::{
     TAIL_BUFFERS_AT_ONCE,
 };
 use crate::log::PartitionId;
-use crate::log::activity::Activity;
-use crate::log::checkpoint::{Checkpoint, ReplayStart};
-use crate::log::drain::{self, SharedLog};
-use crate::log::log_record::LogRecord;
-use crate::log::prune;
-use crate::log::reserve::{Reserve, bytes_of_start};
+use crate::log::journal::reserve::{Reserve, bytes_of_start};
+use crate::log::maintenance::prune;
+use crate::log::partition::activity::Activity;
+use crate::log::partition::{SharedLog, drain};
+use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
+use crate::log::recovery::log_checkpoint::LogRecord;
 
 /// How often it is looked whether somebody has removed the journal, or the metadata log.
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(1);

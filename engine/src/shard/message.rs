@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::coordinator;
 use crate::io::Instant;
 pub use crate::log::PartitionId;
-pub use crate::log::producer_state::ActiveProducer;
+pub use crate::log::producers::state::ActiveProducer;
 use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::ErrorCode;
 pub use crate::record::control::EndTransactionMarker;

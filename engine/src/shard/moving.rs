@@ -1,7 +1,7 @@
 //! Partitions on their way to another data directory (AlterReplicaLogDirs).
 //!
 //! One after another, behind everything else, while they are written and read. That a partition is to move says a directory in
-//! which its copy grows: a start that finds one begins the move again. How a log moves, [`crate::log::relocation`] says.
+//! which its copy grows: a start that finds one begins the move again. How a log moves, [`crate::log::maintenance::relocation`] says.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -21,9 +21,9 @@ use crate::io::Instant;
 use crate::io::fault::{DiskFault, Lack};
 use crate::io::local::Bell;
 use crate::log::PartitionId;
-use crate::log::directory::Contents;
-use crate::log::drain::SharedLog;
-use crate::log::relocation::{Means, Moved, Relocation, copy_name, remove_copy};
+use crate::log::maintenance::relocation::{Means, Moved, Relocation, copy_name, remove_copy};
+use crate::log::partition::SharedLog;
+use crate::log::partition::directory::Contents;
 use crate::protocol::ErrorCode;
 
 /// How long a move is left alone that something has kept from its end.

@@ -15,12 +15,10 @@ use super::message::{
 use super::purgatory::{PendingAwait, PendingProduce};
 use super::replicas::{Replicated, view};
 use super::role::Leader;
-use crate::log::cleaner::Compaction;
-use crate::log::drain::SharedLog;
 use crate::log::journal::Journal;
-use crate::log::partition_log::LogConfig;
-use crate::log::producer_state::{Incoming, SequenceCheck};
-use crate::log::retention::Retention;
+use crate::log::partition::SharedLog;
+use crate::log::partition::config::{Compaction, LogConfig, Retention};
+use crate::log::producers::state::{Incoming, SequenceCheck};
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::in_force::TopicConfig;
 use crate::metadata::image::Topic;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::io::Pace;
-use crate::log::drain::SharedLog;
-use crate::log::reader::{self, Found, TimedOffset, Wanted};
+use crate::log::partition::SharedLog;
+use crate::log::partition::reader::{self, Found, TimedOffset, Wanted};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
 

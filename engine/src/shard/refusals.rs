@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crate::limits::PRODUCER_NOTE_BYTES;
-use crate::log::producer_memory::{Place, ProducerMemory, Remembers};
-use crate::log::producer_state::Incoming;
+use crate::log::producers::cache::{Place, ProducerMemory, Remembers};
+use crate::log::producers::state::Incoming;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 

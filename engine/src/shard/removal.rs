@@ -23,8 +23,7 @@ use crate::io::fault::{DiskFault, Lack, despite_lacks};
 use crate::io::local::Bell;
 use crate::io::{Class, Io};
 use crate::log::PartitionId;
-use crate::log::directory;
-use crate::log::drain::SharedLog;
+use crate::log::partition::{SharedLog, directory};
 use crate::metadata::image::Topic;
 
 use super::Shard;

@@ -1,7 +1,7 @@
 //! Retention: what topics' rules no longer keep goes, while clients go on.
 //!
 //! All logs are looked through every `log.retention.check.interval.ms`; one that has just been drained is at once, so that
-//! `retention.bytes` holds at any speed. What a log is to keep, [`crate::log::retention`] says. Here it is put into the
+//! `retention.bytes` holds at any speed. What a log is to keep, [`crate::log::maintenance::retention`] says. Here it is put into the
 //! journal that the log begins later; housekeeping does the rest.
 //!
 //! A clock that is wrong must not delete what is young: nothing is too old before the wall clock has gone on evenly for as
@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use super::{Shard, logs};
 use crate::io::{Instant, Io, Pace, seconds};
-use crate::log::drain::SharedLog;
-use crate::log::retention;
+use crate::log::maintenance::retention;
+use crate::log::partition::SharedLog;
 
 /// A wall clock that is off by more than this from one look to the next has jumped.
 const JUMP_MS: u64 = 60_000;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::purgatory::{PendingProduce, Readers};
 use super::refusals::Refusals;
 use super::verification::Verifications;
-use crate::log::producer_memory::ProducerMemory;
+use crate::log::producers::cache::ProducerMemory;
 
 /// What a leader keeps besides the log.
 pub(super) struct Leader {

@@ -1,7 +1,7 @@
 //! All that is at rest is read once in `log.scrub.interval.ms`, evenly, behind everything else.
 //!
 //! A range that is damaged, and that no other replica makes up for, is told in the log and in a figure; whoever reads there is answered CORRUPT_MESSAGE, and all others
-//! as always. What a look is, [`crate::log::scrub`] says.
+//! as always. What a look is, [`crate::log::maintenance::scrub`] says.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,8 +13,8 @@ use super::Shard;
 use crate::io::{Instant, Pace, seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
-use crate::log::drain::SharedLog;
-use crate::log::scrub::{self, Looked};
+use crate::log::maintenance::scrub::{self, Looked};
+use crate::log::partition::SharedLog;
 
 /// What the last look at each log has found.
 type Damage = BTreeMap<PartitionId, Vec<Range<i64>>>;

@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use super::Shard;
 use crate::accounts::{Accounts, Class as Memory, Reservation};
 use crate::limits::{IDLE_PART_OF_TAILS, TAIL_BUFFERS_AT_ONCE};
-use crate::log::tail_cache::TailCache;
-use crate::log::undrained::UndrainedTotal;
+use crate::log::partition::tail_cache::TailCache;
+use crate::log::partition::undrained::UndrainedTotal;
 
 /// Chunks of the cache that are looked at between two turns of others.
 const CHUNKS_AT_ONCE: usize = 10_000;

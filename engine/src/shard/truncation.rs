@@ -5,7 +5,7 @@ use std::io;
 use super::Shard;
 use crate::io::fault::DiskFault;
 use crate::log::PartitionId;
-use crate::log::truncation::{self, DamagedAt, Means};
+use crate::log::maintenance::truncation::{self, DamagedAt, Means};
 use crate::protocol::ErrorCode;
 
 impl Shard {

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use super::message::{Guard, VerifyTransaction};
 use crate::limits::PRODUCER_NOTE_BYTES;
-use crate::log::producer_memory::{Place, ProducerMemory, Remembers};
+use crate::log::producers::cache::{Place, ProducerMemory, Remembers};
 use crate::protocol::ErrorCode;
 
 struct Entry {

@@ -6,8 +6,7 @@
 use std::cell::{Cell, RefCell};
 
 use crate::log::Log;
-use crate::log::drain::SharedLog;
-use crate::log::partition_log::DirtyList;
+use crate::log::partition::{DirtyList, SharedLog};
 
 /// See the module.
 #[derive(Default)]

@@ -22,7 +22,7 @@ use engine::io::local::{Bell, Sender, oneshot};
 use engine::io::uring::{self, CoreSpec};
 use engine::io::{Class, File, Io, OpenMode};
 use engine::log::PartitionId;
-use engine::log::group::{Entry, EntryKind};
+use engine::log::journal::commit_group::{Entry, EntryKind};
 use engine::log::journal::{DiskFailure, Journal, JournalConfig, JournalStart, file_name};
 use engine::protocol::Uuid;
 use hdrhistogram::Histogram;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use checker::Partition;
 use engine::io::sim::{NodeId, World};
 use engine::log::PartitionId;
-use engine::log::directory::other_name;
+use engine::log::partition::directory::other_name;
 use engine::protocol::Uuid;
 use engine::record::batches;
 

@@ -16,11 +16,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use super::commit_group::FILE_GROUPS_START;
 use super::{Journal, State, file_name, lock};
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, largest_batch};
-use crate::log::group::FILE_GROUPS_START;
 
 /// Who wants to append.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -354,7 +354,7 @@ mod tests {
     use crate::io::Io;
     use crate::io::sim::{Faults, World};
     use crate::log::PartitionId;
-    use crate::log::group::{Entry, EntryKind};
+    use crate::log::journal::commit_group::{Entry, EntryKind};
     use crate::log::journal::{DiskFailure, JournalConfig, JournalStart};
     use crate::protocol::Uuid;
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
-use crate::log::group::{FILE_GROUPS_START, FileHeader, Group, Lineage};
+use crate::log::journal::commit_group::{FILE_GROUPS_START, FileHeader, Group, Lineage};
 
 /// The bytes, with zeros where a file that was cut has lost the end of a block: a group may be whole without its padding.
 fn whole_blocks(bytes: Bytes) -> Bytes {

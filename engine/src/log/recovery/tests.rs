@@ -3,7 +3,7 @@
 use super::*;
 use crate::io::buffer::BLOCK;
 use crate::io::sim::{Faults, World};
-use crate::log::group::GroupBuilder;
+use crate::log::journal::commit_group::GroupBuilder;
 use crate::protocol::Uuid;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };

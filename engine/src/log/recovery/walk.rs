@@ -9,6 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
+use super::checkpoint::Contents;
 use super::journal_file::{JournalFile, evidence};
 use super::keep_aside;
 use crate::io::Io;
@@ -16,8 +17,7 @@ use crate::io::buffer::BLOCK;
 use crate::io::fault::DiskFault;
 use crate::limits::GROUP_BYTES;
 use crate::log::PartitionId;
-use crate::log::checkpoint::Contents;
-use crate::log::group::{Entry, EntryKind, FILE_GROUPS_START, Group};
+use crate::log::journal::commit_group::{Entry, EntryKind, FILE_GROUPS_START, Group};
 
 /// What a group may have besides its payload: its own directory and the previous one's.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;

@@ -11,7 +11,7 @@ use super::{Input, Seat, State, class_of, config_of};
 use crate::coordinator::{Kind, Machine, Producer};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
-use crate::log::reader::{self, Found};
+use crate::log::partition::reader::{self, Found};
 use crate::protocol::ErrorCode;
 use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
 use crate::record::{BatchView, Scratch, batches, control};

@@ -10,9 +10,10 @@ use std::time::Duration;
 use super::{Replicated, view};
 use crate::io::Class;
 use crate::io::fault::DiskFault;
-use crate::log::activity::Activity;
-use crate::log::drain::SharedLog;
-use crate::log::{CompactionBounds, Log, PartitionId, truncation};
+use crate::log::maintenance::truncation;
+use crate::log::partition::SharedLog;
+use crate::log::partition::activity::Activity;
+use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::MetadataDelta;
 use crate::shard::Shard;
 

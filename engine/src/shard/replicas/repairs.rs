@@ -1,6 +1,6 @@
 //! Damage that a read or the scrub has met is repaired from another replica, while who has met it waits.
 //!
-//! One run at a time, whoever leads: [`crate::log::repair`] knows the right bytes.
+//! One run at a time, whoever leads: [`crate::log::maintenance::repair`] knows the right bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,9 +15,9 @@ use crate::io::fault::DiskFault;
 use crate::io::local::Bell;
 use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
-use crate::log::drain::SharedLog;
-use crate::log::reader::{self, Found};
-use crate::log::repair::{self, Extent, Finding};
+use crate::log::maintenance::repair::{self, Extent, Finding};
+use crate::log::partition::SharedLog;
+use crate::log::partition::reader::{self, Found};
 use crate::record::batch::batches;
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, RunOf};

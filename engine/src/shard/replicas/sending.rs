@@ -15,7 +15,7 @@ use super::throttles::Throttles;
 use super::view;
 use crate::io::{BYTES_PER_COST, Instant, Pace};
 use crate::log::PartitionId;
-use crate::log::reader::Found;
+use crate::log::partition::reader::Found;
 use crate::record::batch::batches;
 use crate::replication::Process;
 use crate::replication::message::{Answer, Append, Message};

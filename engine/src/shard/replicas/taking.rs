@@ -10,7 +10,8 @@ use super::links::Upstream;
 use super::mending::Mending;
 use super::view;
 use crate::io::{BYTES_PER_COST, Pace};
-use crate::log::{Log, PartitionId, copies};
+use crate::log::partition::replication;
+use crate::log::{Log, PartitionId};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
@@ -131,7 +132,7 @@ impl Shard {
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
                 let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
                 assert!(gap_end <= append.bounds.holes, "{}: only compaction leaves a gap", partition.name);
-                *filler = copies::filler(gap_end - end);
+                *filler = replication::filler(gap_end - end);
                 BatchView::parse(filler).expect("a filler parses")
             });
             let size = batch.total_size();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{GroupRules, State};
 use crate::io::Pace;
-use crate::log::reader;
+use crate::log::partition::reader;
 use crate::protocol::ErrorCode;
 use crate::record::{BatchView, batches, control};
 use crate::shard::Shard;

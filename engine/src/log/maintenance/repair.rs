@@ -1,0 +1,233 @@
+//! Damage in a segment, written again from another replica's batches.
+//!
+//! The invariant: only the bytes that were there are written, so that a crash in the midst leaves the segment no worse than it was.
+//! Those of a run are known by its length and checksum. Where the index has lost these too, they are known by offset and leader
+//! epoch, unless the log is compacted there: one leader has written all of an epoch. So nobody has to ask whether the other replica is
+//! in sync. Where compaction has made the two differ, there is no repair.
+
+use std::io;
+use std::ops::Range;
+
+use crate::io::buffer::{Buffer, round_down, round_up};
+use crate::io::{File, Io, OpenMode};
+use crate::log::LeaderEpochs;
+use crate::log::partition::open_files::Places;
+use crate::log::partition::reader::{self, OpenSegments};
+use crate::log::partition::{Log, SharedLog, drain};
+use crate::log::segment::offset_index::{self, Run};
+use crate::log::segment::{self, ActiveSegment, Segment};
+use crate::record::batch::batches;
+
+/// What a look at the run of an offset has found.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    /// It is as it was written.
+    Whole,
+    /// It is not.
+    Damaged(Extent),
+    /// Nobody knows what was there.
+    Unknown,
+}
+
+/// A run, or a hole: what lies between two runs of an index that was made again from damaged batches.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The offsets that it has.
+    pub offsets: Range<i64>,
+    /// Where it lies in its segment.
+    pub positions: Range<u64>,
+    /// CRC-32C over all of a run; `None` of a hole.
+    pub crc: Option<u32>,
+}
+
+impl Extent {
+    /// Its length in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.positions.end - self.positions.start
+    }
+
+    /// Whether these are all bytes of the run, or the first batches of the hole.
+    fn has_held(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
+        if let Some(crc) = self.crc {
+            return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
+        }
+        let end = batches(bytes).try_fold(self.offsets.start, |next, batch| {
+            let batch = batch.ok().filter(|batch| batch.crc_ok() && batch.base_offset() == next)?;
+            let has_all = i64::from(batch.record_count()) == batch.last_offset() + 1 - next;
+            let is_own = epochs.epoch_of(next) == Some(batch.partition_leader_epoch()) || planted!(RepairAnyEpoch);
+            (has_all && batch.delete_horizon_ms().is_none() && is_own).then(|| batch.last_offset() + 1)
+        });
+        // Offsets and bytes end together.
+        let ends_alike = end.is_some_and(|end| end.cmp(&self.offsets.end) == (bytes.len() as u64).cmp(&self.bytes()));
+        ends_alike && (1..=self.bytes()).contains(&(bytes.len() as u64))
+    }
+}
+
+/// An extent in its segment.
+struct Located {
+    segment: Segment,
+    /// `None` if it is gone.
+    file: Option<File>,
+    run: Option<Run>,
+    extent: Extent,
+}
+
+/// Looks at the run that holds `offset`.
+///
+/// # Errors
+/// If its segment cannot be opened, or there is a lack of something.
+pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Finding> {
+    let _permit = opened.permit_for(io, log).await?;
+    let Some(Located { file, run, extent, .. }) = find(io, log, offset).await? else { return Ok(Finding::Unknown) };
+    Ok(match file.zip(run) {
+        Some((file, run)) if reader::check_runs(io, &file, &[run]).await?[0] => Finding::Whole,
+        _ => Finding::Damaged(extent),
+    })
+}
+
+async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Located>> {
+    let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
+    let segment = disk.segment;
+    let (file, runs) = match disk.files(io).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let dir = log.borrow().dir().clone();
+            let closed = segment::read_index(io, &dir, &segment).await?;
+            (None, closed.into_iter().flatten().chain(segment.open_run).collect())
+        }
+        files => files.map(|(file, runs)| (Some(file), runs))?,
+    };
+    let (before, after) = runs.split_at(offset_index::find(&runs, offset).min(runs.len()));
+    let run = after.first().copied().filter(|run| run.base_offset <= offset);
+    let extent = match run {
+        Some(run) => Some(Extent {
+            offsets: run.base_offset..run.end_offset,
+            positions: run.position..run.end_position(),
+            crc: Some(run.crc),
+        }),
+        None => hole_between(&log.borrow(), &segment, before.last(), after.first()),
+    };
+    let extent = extent.filter(|extent| extent.offsets.contains(&offset));
+    Ok(extent.map(|extent| Located { segment, file, run, extent }))
+}
+
+/// `None` unless it has had a batch for each of its offsets.
+fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Option<&Run>) -> Option<Extent> {
+    let (from, start) = before.map_or((segment.base_offset, 0), |run| (run.end_offset, run.end_position()));
+    let (to, end) = after.map_or((segment.end_offset, segment.size), |run| (run.base_offset, run.position));
+    let is_compacted = segment.generation > 0 || from < log.bounds().holes;
+    let lacks_some = log.damage_at(from).is_some() || log.damage_above(from) < to;
+    (start < end && !is_compacted && !lacks_some).then_some(Extent {
+        offsets: from..to,
+        positions: start..end,
+        crc: None,
+    })
+}
+
+/// Writes `bytes` durably at the beginning of the extent that holds `offset`, if they are what was there. Gives whether they are.
+///
+/// # Errors
+/// If the disk fails, or there is a lack of something.
+pub(crate) async fn rewrite(
+    io: &Io,
+    (opened, places): (&OpenSegments, &Places),
+    log: &SharedLog,
+    offset: i64,
+    bytes: &[u8],
+) -> io::Result<bool> {
+    // Meanwhile nothing is appended to the segment, and it is neither cut nor moved.
+    let guard = drain::begin(log, places).await;
+    let written = rewrite_still(io, opened, log, offset, bytes).await;
+    drain::end(guard, places);
+    written
+}
+
+async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64, bytes: &[u8]) -> io::Result<bool> {
+    let _permit = opened.permit_for(io, log).await?;
+    let Some(Located { segment, extent, .. }) = find(io, log, offset).await? else { return Ok(false) };
+    if !extent.has_held(bytes, log.borrow().leader_epochs()) {
+        return Ok(false);
+    }
+    let (position, end_position) = (extent.positions.start, extent.positions.start + bytes.len() as u64);
+    // A deleted topic's names may be those of the next one.
+    let is_there = || log.borrow().misses(segment.name());
+    let path = segment.log_path(log.borrow().dir());
+    let file = match with_active(log, &segment, |active| active.file().clone()) {
+        _ if !is_there() => return Ok(false),
+        Some(file) => file,
+        None => segment::open_alone(io, &path, OpenMode::Create).await?,
+    };
+    let (start, end) = (round_down(position as usize), round_up(end_position as usize));
+    let (length, mut blocks) = (file.len().await?, vec![0; end - start]);
+    let (around, _) = file.read_around_faults(io, start as u64, end - start).await?;
+    if !is_there() {
+        return Ok(false);
+    }
+    blocks[..around.len()].copy_from_slice(&around);
+    blocks[position as usize - start..][..bytes.len()].copy_from_slice(bytes);
+    with_active(log, &segment, |active| active.on_rewritten(position, bytes));
+    file.write_at(start as u64, Buffer::copy_of(&blocks).freeze()).await?;
+    if length < end as u64 {
+        file.truncate(length.max(end_position)).await?;
+    }
+    file.sync().await?;
+    log.borrow_mut().on_repaired();
+    // Readers may have indexes that were made again without these batches.
+    opened.forget(log.borrow().id);
+    if extent.crc.is_none() {
+        forget_hole(io, log, &segment).await?;
+    }
+    Ok(true)
+}
+
+/// An active segment finds its runs anew.
+async fn forget_hole(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
+    let known = with_active(log, segment, |active| active.runs.iter().copied().map(Some).collect::<Vec<_>>());
+    let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };
+    let runs = segment::rebuild_index(io, &dir, segment, &known).await?;
+    with_active(log, segment, |active| active.on_hole_filled(runs));
+    Ok(())
+}
+
+fn with_active<T>(log: &SharedLog, segment: &Segment, act: impl FnOnce(&mut ActiveSegment) -> T) -> Option<T> {
+    log.borrow_mut().active_segment_named(segment.name()).map(act)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::BatchBuilder;
+    use crate::record::batch::{set_base_offset, set_leader_epoch};
+
+    fn batch(base_offset: i64, epoch: i32, value: &[u8]) -> Vec<u8> {
+        let mut builder = BatchBuilder::new();
+        builder.append(0, None, Some(value), &[]);
+        let mut bytes = builder.finish();
+        set_base_offset(&mut bytes, base_offset);
+        set_leader_epoch(&mut bytes, epoch);
+        bytes
+    }
+
+    #[test]
+    fn a_hole_takes_only_what_it_has_held() {
+        let mut epochs = LeaderEpochs::default();
+        epochs.assign(3, 0);
+        let (first, second) = (batch(5, 3, b"a"), batch(6, 3, b"b"));
+        let hole = Extent { offsets: 5..7, positions: 0..2 * first.len() as u64, crc: None };
+        let takes = |batches: &[&[u8]]| hole.has_held(&batches.concat(), &epochs);
+        assert!(takes(&[&first]) && takes(&[&first, &second]));
+        assert!(!takes(&[&first, &batch(6, 4, b"b")]), "another epoch");
+        assert!(!takes(&[]) && !takes(&[&second]) && !takes(&[&first[1..]]));
+        assert!(!takes(&[&first, &batch(6, 3, b"")]) && !takes(&[&first, &batch(6, 3, b"bb")]), "other lengths");
+        let mut flipped = first.clone();
+        *flipped.last_mut().expect("it has bytes") ^= 1;
+        assert!(!takes(&[&flipped]));
+    }
+
+    #[cfg(feature = "planted")]
+    #[test]
+    #[should_panic(expected = "another epoch")]
+    fn planted_repair_from_any_epoch_is_found() {
+        crate::planted::plant(Some(crate::planted::Bug::RepairAnyEpoch));
+        a_hole_takes_only_what_it_has_held();
+    }
+}

@@ -1,0 +1,179 @@
+//! A segment from its beginning to its end, whole checked runs at a time. Where a run is missing, as in an index that was made
+//! again from damaged batches, what lies there is damaged too.
+
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use crate::io::buffer::{BLOCK, round_up};
+use crate::io::{File, Io, OpenMode};
+use crate::limits::DISK_READ_BYTES;
+use crate::log::partition::reader::OpenSegments;
+use crate::log::segment::offset_index::Run;
+use crate::log::segment::{self, Segment};
+
+/// See the module. It counts as a reader while it reads: who goes through a segment may take hours.
+pub(crate) struct Scan {
+    file: File,
+    runs: Rc<Vec<Run>>,
+    next: usize,
+    /// Where that run must begin, and the last one end.
+    position: u64,
+    size: u64,
+    opened: OpenSegments,
+}
+
+impl Scan {
+    /// What it holds on the disk: nobody has it open for writing, or that does not matter.
+    pub(crate) async fn open(io: &Io, opened: &OpenSegments, dir: &Path, segment: &Segment) -> io::Result<Scan> {
+        let _permit = opened.permit().await;
+        // First, so that the index of a segment that has just gone is not taken for damaged.
+        let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
+        let mut runs = segment::load_index(io, dir, segment).await?;
+        runs.extend(segment.open_run);
+        Ok(Scan { file, runs: Rc::new(runs), next: 0, position: 0, size: segment.size, opened: opened.clone() })
+    }
+
+    /// The next batches, whole, up to where there is damage; `None` at the end.
+    ///
+    /// # Errors
+    /// `InvalidData` where they are not what was written.
+    pub(crate) async fn next(&mut self, io: &Io) -> io::Result<Option<Bytes>> {
+        let first = match self.runs.get(self.next) {
+            None if self.position == self.size => return Ok(None),
+            Some(first) if self.position == first.position => *first,
+            _ => return Err(damaged(format!("no run is known at {} of {} bytes", self.position, self.size))),
+        };
+        let mut end = first.position;
+        let wanted = |run: &&Run| {
+            let follows = run.position == end && run.end_position() - first.position <= DISK_READ_BYTES as u64;
+            end = if follows { run.end_position() } else { end };
+            follows
+        };
+        let count = self.runs[self.next..].iter().take_while(wanted).count().max(1);
+        let runs = &self.runs[self.next..self.next + count];
+        let start = first.position - first.position % BLOCK as u64;
+        let end = runs[count - 1].end_position();
+        let permit = self.opened.permit().await;
+        let (bytes, _) = self.file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
+        drop(permit);
+        let bytes = bytes.freeze();
+        let is_whole = |run: &&Run| {
+            let from = (run.position - start) as usize;
+            bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc)
+        };
+        let whole = runs.iter().take_while(is_whole).count();
+        let Some(last) = runs[..whole].last() else {
+            return if planted!(CleanOverDamage) {
+                Ok(None)
+            } else {
+                Err(damaged(format!("offset {}", first.base_offset)))
+            };
+        };
+        (self.next, self.position) = (self.next + whole, last.end_position());
+        Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
+    }
+
+    /// Goes on after what [`Scan::next`] could not read, a run or the lack of one; false if that was the end.
+    pub(crate) fn pass_over(&mut self) -> bool {
+        let next = self.runs.get(self.next).copied();
+        let (runs, position) = match next {
+            Some(run) if run.position == self.position => (1, run.end_position()),
+            Some(run) => (0, run.position),
+            None => (0, self.size),
+        };
+        self.next += runs;
+        std::mem::replace(&mut self.position, position) != position
+    }
+}
+
+fn damaged(at: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the segment is damaged: {at}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::accounts::Accounts;
+    use crate::io::buffer::Buffer;
+    use crate::io::sim::{Faults, World};
+    use crate::limits::{LEAST_MEMORY_PER_CORE, segment_descriptors};
+    use crate::log::segment::ActiveSegment;
+    use crate::log::segment::chunk::Chunk;
+    use crate::record::batch::{batches, set_base_offset};
+    use crate::record::{BatchBuilder, BatchView};
+
+    const DIR: &str = "/t-0";
+    const BATCHES: i64 = 40;
+
+    /// A sealed segment of batches of some 40 kB, one record each.
+    async fn write(io: &Io) -> io::Result<Segment> {
+        io.create_dir(Path::new(DIR)).await?;
+        let mut active = ActiveSegment::create(io, Path::new(DIR), Segment::new(0)).await?;
+        for base_offset in 0..BATCHES {
+            let mut batch = BatchBuilder::new();
+            batch.append(1, None, Some(&[base_offset as u8; 40_000]), &[]);
+            let mut bytes = batch.finish();
+            set_base_offset(&mut bytes, base_offset);
+            let bytes = Bytes::from(bytes);
+            let write = active.prepare_append(std::slice::from_ref(&bytes));
+            write.run().await?;
+            let chunk = Chunk { base_offset, end_offset: base_offset + 1, bytes, file_sequence: 0, received_s: 1 };
+            active.appended(&[chunk], write);
+        }
+        active.prepare_seal().run().await?;
+        Ok(Segment { sealed: true, ..active.segment })
+    }
+
+    /// The offsets that a scan gives when a block in that batch, if one is named, and the index are lost.
+    fn scanned(lost: Option<u64>, has_index: bool) -> (Vec<i64>, bool) {
+        let world = World::new(1, Faults::none());
+        let node = world.add_node();
+        let found = world.block_on(node, move |io| async move {
+            let segment = write(&io).await?;
+            if !has_index {
+                io.remove_file(&segment.index_path(Path::new(DIR))).await?;
+            }
+            if let Some(batch) = lost {
+                let file = io.open(&segment.log_path(Path::new(DIR)), OpenMode::ReadWrite).await?;
+                let position = (batch * 40_070 + 8_000).next_multiple_of(BLOCK as u64);
+                file.write_at(position, Buffer::zeroed(BLOCK).freeze()).await?;
+            }
+            let opened = OpenSegments::new(&segment_descriptors(None, 1), &Accounts::new(LEAST_MEMORY_PER_CORE));
+            let mut scan = Scan::open(&io, &opened, Path::new(DIR), &segment).await?;
+            let (mut offsets, mut is_whole) = (Vec::new(), true);
+            loop {
+                match scan.next(&io).await {
+                    Ok(Some(bytes)) => {
+                        let whole = batches(&bytes).flatten().filter(BatchView::crc_ok);
+                        offsets.extend(whole.map(|batch| batch.base_offset()));
+                    }
+                    Ok(None) => return Ok::<_, io::Error>((offsets, is_whole)),
+                    Err(_) => {
+                        is_whole = false;
+                        assert!(scan.pass_over(), "there is something to pass over");
+                    }
+                }
+            }
+        });
+        found.expect("a disk that works")
+    }
+
+    #[test]
+    fn damage_costs_its_run_and_not_those_that_are_read_with_it() {
+        let (offsets, is_whole) = scanned(Some(7), true);
+        assert!(!is_whole && !offsets.contains(&7) && offsets.len() as i64 >= BATCHES - 2, "{offsets:?}");
+    }
+
+    #[test]
+    fn what_no_index_and_no_batch_tells_of_is_damaged_and_not_left_out() {
+        assert_eq!(scanned(None, false), ((0..BATCHES).collect(), true));
+        for lost in [1, 7, 30, BATCHES as u64 - 1] {
+            let (offsets, is_whole) = scanned(Some(lost), false);
+            assert!(!is_whole, "whoever compacts must not take batch {lost} for one that never was");
+            assert_eq!(offsets, (0..lost as i64).collect::<Vec<_>>());
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Mutual exclusion between the background activities on one log.
+//!
+//! The tasks of a core share a log and interleave at every `await`. A task that needs part of the log to stay
+//! unchanged across an `await` calls [`Log::try_begin`] and keeps the returned [`ActivityGuard`]. The table
+//! [`MAY_OVERLAP`] alone decides which activities may run at the same time. Appends and reads are not activities.
+//!
+//! Dropping a guard wakes no task. The task that ends an activity must notify the tasks that may be waiting for it.
+
+use std::cell::RefCell;
+
+use super::Log;
+
+/// Work on a log that spans an `await` and restricts other work on the same log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// Exclusive use of the segment files: a drain, a journal bypass write, a flush, a trim, a repair, or the step of
+    /// a truncation that changes the segments.
+    Write,
+    /// Flushing and closing the active segment, so that another log can open one. A drain waits for a close to
+    /// finish, but is skipped during any other activity that excludes it.
+    Close,
+    /// Deleting the files of segments that the log no longer lists.
+    Prune,
+    /// The last step of a move to another log directory: copying the remaining bytes and switching directories.
+    Move,
+    /// Writing compacted segments, which the log does not list until they are complete.
+    Compact,
+    /// Truncating or emptying the log. Appends are rejected meanwhile.
+    Truncate,
+    /// Resetting a follower's log, including the wait for compaction to stop. A running compaction pass aborts, and
+    /// no new pass is planned.
+    Reset,
+}
+
+const ACTIVITY_COUNT: usize = Activity::Reset as usize + 1;
+
+/// Whether two activities may run on the same log at the same time. Symmetric, and indexed by [`Activity`].
+///
+/// - `Write`, `Close`, `Prune` and `Move` each need the segment files to themselves.
+/// - `Compact` rewrites only sealed segments, so the active segment may be written or closed meanwhile. `Prune` would
+///   delete the unfinished output of compaction, and `Move` would leave that output in the old directory.
+/// - `Truncate` waits for pending appends and for journal space, and both may depend on a drain. It therefore
+///   excludes only itself, and begins a `Write` as well when it changes the segments. The compaction bounds keep a
+///   truncation above the segments that are being compacted.
+/// - `Reset` is a signal to compaction and excludes nothing. It begins a `Truncate` once compaction has stopped.
+#[rustfmt::skip]
+const MAY_OVERLAP: [[bool; ACTIVITY_COUNT]; ACTIVITY_COUNT] = [
+    // Write Close  Prune  Move   Compact Truncate Reset
+    [false,  false, false, false, true,   true,    true], // Write
+    [false,  false, false, false, true,   true,    true], // Close
+    [false,  false, false, false, false,  true,    true], // Prune
+    [false,  false, false, false, false,  true,    true], // Move
+    [true,   true,  false, false, false,  true,    true], // Compact
+    [true,   true,  true,  true,  true,   false,   true], // Truncate
+    [true,   true,  true,  true,  true,   true,    true], // Reset
+];
+
+/// The number of running instances of each activity on one log.
+#[derive(Default)]
+pub(super) struct Activities([u8; ACTIVITY_COUNT]);
+
+impl Log {
+    /// Begins `activity`, or returns `None` if a running activity excludes it.
+    ///
+    /// # Panics
+    /// If `log` is borrowed, now or when the guard is dropped.
+    #[must_use = "the activity ends when the guard is dropped"]
+    pub(crate) fn try_begin(log: &RefCell<Log>, activity: Activity) -> Option<ActivityGuard<'_>> {
+        let mut state = log.borrow_mut();
+        if !state.may_begin(activity) {
+            return None;
+        }
+        state.activities.0[activity as usize] += 1;
+        Some(ActivityGuard { log, activity })
+    }
+
+    /// Whether `activity` may overlap with every running activity.
+    pub(super) fn may_begin(&self, activity: Activity) -> bool {
+        let mut others = self.activities.0.iter().zip(MAY_OVERLAP[activity as usize]);
+        others.all(|(running, may_overlap)| may_overlap || *running == 0)
+    }
+
+    /// Whether `activity` has begun and not yet ended.
+    pub(crate) fn is_running(&self, activity: Activity) -> bool {
+        self.activities.0[activity as usize] > 0
+    }
+}
+
+/// A running activity, which ends when the guard is dropped. The log must not be borrowed at that moment.
+#[must_use = "the activity ends when the guard is dropped"]
+pub(crate) struct ActivityGuard<'a> {
+    log: &'a RefCell<Log>,
+    activity: Activity,
+}
+
+impl ActivityGuard<'_> {
+    /// Leaves the activity running permanently. After a disk failure the log in memory may differ from the log on
+    /// disk, and an activity that excludes [`Activity::Write`] keeps that state out of every checkpoint.
+    pub(in crate::log) fn hold_permanently(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for ActivityGuard<'_> {
+    fn drop(&mut self) {
+        self.log.borrow_mut().activities.0[self.activity as usize] -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Activity::{Close, Compact, Move, Prune, Reset, Truncate, Write};
+    use super::*;
+    use crate::log::PartitionId;
+    use crate::log::partition::config::LogConfig;
+    use crate::log::recovery::log_checkpoint::LogRecord;
+    use crate::protocol::Uuid;
+
+    const ALL: [Activity; ACTIVITY_COUNT] = [Write, Close, Prune, Move, Compact, Truncate, Reset];
+
+    fn empty_log() -> RefCell<Log> {
+        let id = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
+        RefCell::new(Log::restore(LogRecord::new(id), "/t-0".into(), LogConfig::default()))
+    }
+
+    #[test]
+    fn activities_overlap_unless_they_need_the_same_resource() {
+        let (segment_files, unlisted_files, log_end) =
+            ([Write, Close, Prune, Move], [Prune, Move, Compact], [Truncate]);
+        let resources: [&[Activity]; 3] = [&segment_files, &unlisted_files, &log_end];
+        let log = empty_log();
+        for first in ALL {
+            let _guard = Log::try_begin(&log, first).expect("the log is idle");
+            for second in ALL {
+                let conflicts = resources.iter().any(|users| users.contains(&first) && users.contains(&second));
+                assert_eq!(Log::try_begin(&log, second).is_none(), conflicts, "{second:?} during {first:?}");
+                assert!(log.borrow().is_running(first), "{second:?} must not end {first:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_activity_is_excluded_until_every_conflicting_guard_is_dropped() {
+        let log = empty_log();
+        let (write, compact) = (Log::try_begin(&log, Write), Log::try_begin(&log, Compact));
+        drop(write);
+        assert!(Log::try_begin(&log, Prune).is_none());
+        drop(compact);
+        assert!(Log::try_begin(&log, Prune).is_some());
+    }
+
+    #[test]
+    fn a_permanently_held_activity_keeps_excluding_others() {
+        let log = empty_log();
+        Log::try_begin(&log, Move).expect("the log is idle").hold_permanently();
+        assert!(Log::try_begin(&log, Write).is_none());
+    }
+}

@@ -1,0 +1,147 @@
+//! More logs than places, on a simulated disk.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::accounts::Accounts;
+use crate::io::sim::{CrashKind, Faults, NodeId, World};
+use crate::io::{Class, OpenMode};
+use crate::limits::{LEAST_MEMORY_PER_CORE, segment_descriptors};
+use crate::log::PartitionId;
+use crate::log::journal::commit_group::{Entry, EntryKind};
+use crate::log::partition::reader::{self, Found, OpenSegments};
+use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::protocol::Uuid;
+use crate::record::BatchBuilder;
+use crate::record::batch::set_base_offset;
+
+const LOGS: i32 = 12;
+const PLACES: usize = 3;
+const ROUNDS: i64 = 4;
+
+fn id(partition: i32) -> PartitionId {
+    PartitionId { topic_id: Uuid([7; 16]), partition }
+}
+
+fn dir(partition: i32) -> PathBuf {
+    format!("/t-{partition}").into()
+}
+
+fn restored(record: LogRecord) -> SharedLog {
+    let dir = dir(record.id.partition);
+    Rc::new(RefCell::new(Log::restore(record, dir, Default::default())))
+}
+
+/// One more batch of the log is durable in the journal.
+fn push(log: &SharedLog, offset: i64) {
+    let mut batch = BatchBuilder::new();
+    batch.append(1, None, Some(&[offset as u8; 9_000]), &[]);
+    let mut bytes = batch.finish();
+    set_base_offset(&mut bytes, offset);
+    let id = log.borrow().id;
+    let (kind, length) = (EntryKind::Append, bytes.len() as u32);
+    let entry = Entry {
+        kind,
+        id,
+        ownership: 0,
+        base_offset: offset,
+        end_offset: offset + 1,
+        received_s: 0,
+        cut: 0,
+        length,
+        crc: 0,
+    };
+    log.borrow_mut().append_durable(&entry, Bytes::from(bytes));
+}
+
+/// Drains all logs, as many at a time as there are logs; fails with the first error.
+async fn drain_all(io: Io, logs: Vec<SharedLog>, places: Places) -> io::Result<()> {
+    let ended = Rc::new(RefCell::new(Vec::new()));
+    for log in &logs {
+        let (io_task, log, places, ended) = (io.clone(), log.clone(), places.clone(), ended.clone());
+        io.spawn(Class::Background, async move {
+            let result = drain::drain(&io_task, &log, &places).await;
+            ended.borrow_mut().push(result);
+        });
+    }
+    while ended.borrow().len() < logs.len() {
+        io.sleep(Duration::from_millis(1)).await;
+        assert!(places.taken() <= PLACES, "no more are open than there are places");
+    }
+    ended.take().into_iter().collect()
+}
+
+async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogRecord>> {
+    let mut records = Vec::new();
+    for log in &logs {
+        records.push(drain::flush(&io, log, true).await?.expect("no drain is under way"));
+    }
+    Ok(records)
+}
+
+async fn read(io: Io, log: SharedLog, offset: i64) -> io::Result<Found> {
+    let opened = OpenSegments::new(&segment_descriptors(None, 1), &Accounts::new(LEAST_MEMORY_PER_CORE));
+    reader::read(&io, &log, &opened, offset, offset + 1, 1, true).await
+}
+
+fn is_there(world: &World, node: NodeId, log: &SharedLog, offset: i64) -> bool {
+    let log = log.clone();
+    let found = world.block_on(node, |io| read(io, log, offset));
+    matches!(found, Ok(Found::Batches(chunks)) if chunks.len() == 1)
+}
+
+#[test]
+fn more_logs_than_places_are_drained_and_what_a_checkpoint_says_of_them_is_durable() {
+    for seed in 0..20 {
+        let world = World::new(seed, Faults { slow_disk: 0.1, ..Faults::none() });
+        let node = world.add_node();
+        let places = Places::new(PLACES, &Accounts::new(LEAST_MEMORY_PER_CORE), Bell::default());
+        let logs: Vec<_> = (0..LOGS).map(|partition| restored(LogRecord::new(id(partition)))).collect();
+        for round in 0..ROUNDS {
+            logs.iter().for_each(|log| push(log, round));
+            let drained = world.block_on(node, |io| drain_all(io, logs.clone(), places.clone()));
+            drained.expect("a disk that works");
+        }
+        // Two files for each place, and one that a drain reads or a directory's besides.
+        let most = world.most_open_files(node);
+        assert!(most <= 3 * PLACES, "seed {seed}: {most} files were open");
+        let records = world.block_on(node, |io| flush_all(io, logs.clone())).expect("a disk that works");
+        world.crash(node, CrashKind::TotalPowerLoss);
+        world.run_for(Duration::from_secs(1));
+        for record in records {
+            let log = restored(record);
+            for offset in 0..ROUNDS {
+                assert!(is_there(&world, node, &log, offset), "seed {seed}: {} of {}", offset, log.borrow().id);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_file_that_is_lost_while_its_segment_is_closed_costs_that_log_alone() {
+    let world = World::new(1, Faults::none());
+    let node = world.add_node();
+    let places = Places::new(1, &Accounts::new(LEAST_MEMORY_PER_CORE), Bell::default());
+    let logs: Vec<_> = (0..2).map(|partition| restored(LogRecord::new(id(partition)))).collect();
+    logs.iter().for_each(|log| push(log, 0));
+    for log in &logs {
+        let (log, places) = (log.clone(), places.clone());
+        world.block_on(node, |io| async move { drain::drain(&io, &log, &places).await }).expect("a disk that works");
+    }
+    // The place is the second one's now.
+    assert!(logs[0].borrow().segments.active.is_none() && logs[1].borrow().segments.active.is_some());
+    let path = logs[0].borrow().segments()[0].log_path(&dir(0));
+    world
+        .block_on(node, |io| async move { io.open(&path, OpenMode::ReadWrite).await?.truncate(0).await })
+        .expect("cut");
+    logs.iter().for_each(|log| push(log, 1));
+    world.block_on(node, |io| drain_all(io, logs.clone(), places.clone())).expect("both go on");
+    logs.iter().for_each(|log| log.borrow_mut().evict_before(i64::MAX));
+    assert!(!is_there(&world, node, &logs[0], 0), "its file was cut");
+    assert!(is_there(&world, node, &logs[0], 1), "it goes on in a new segment");
+    assert!(is_there(&world, node, &logs[1], 0) && is_there(&world, node, &logs[1], 1));
+    assert!(world.file_content(node, Path::new("/t-0/00000000000000000001.log")).is_some());
+}

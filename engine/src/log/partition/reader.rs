@@ -1,0 +1,600 @@
+//! Reading a log: from the tail's memory, or whole checked runs from a segment.
+//!
+//! Invariant: no byte from disk is handed out that does not match the checksum of its run. Where a fault has hit a run
+//! all of it is damaged: a batch's own CRC says nothing of its partition, so that a misdirected block may hold one that
+//! is whole, fits in, and is another partition's.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::tail::Taken;
+use super::{Log, SharedLog, directory};
+use crate::accounts::{Accounts, Class, Reservation};
+use crate::io::buffer::{BLOCK, round_up};
+use crate::io::fault::DiskFault;
+use crate::io::local::{Bell, Line};
+use crate::io::{BYTES_PER_COST, File, Io, OpenMode, Pace};
+use crate::limits::{DISK_READ_BYTES, RUN_BYTES, SegmentDescriptors};
+use crate::log::PartitionId;
+use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::segment::offset_index::{self, Run};
+use crate::log::segment::{self, Segment, SegmentName, transaction_index};
+use crate::record::batch::{BatchView, batches};
+use crate::record::{Scratch, TimestampType};
+
+/// What a read found.
+#[derive(Debug)]
+pub(crate) enum Found {
+    /// Whole batches; none if there is nothing below the bound.
+    Batches(Vec<Bytes>),
+    /// There is something, but no whole batch within `max_bytes`.
+    TooLarge,
+    /// The record at this offset was destroyed by a fault.
+    Damaged,
+}
+
+impl Found {
+    /// What was taken of batches that are there.
+    fn of(chunks: Vec<Bytes>, at_least_one: bool) -> Found {
+        if chunks.is_empty() && !at_least_one { Found::TooLarge } else { Found::Batches(chunks) }
+    }
+}
+
+/// What tells sealed segments apart: one that was cut has another size.
+type Key = (PartitionId, SegmentName, u64);
+
+/// A sealed segment's file and runs, kept for the next read.
+struct Opened {
+    key: Key,
+    file: File,
+    runs: Rc<Vec<Run>>,
+    /// Its aborted transactions, once someone has asked for them.
+    aborted: OnceCell<Rc<Vec<AbortedTransaction>>>,
+    /// For the runs, while it is kept.
+    _held: Reservation,
+}
+
+/// Segments that one core has open for reading, as many as there are descriptors and memory for: the one used longest ago
+/// goes first. As many reads open files at the same time as there are descriptors and memory for; others wait.
+#[derive(Clone)]
+pub(crate) struct OpenSegments(Rc<Cache>);
+
+struct Cache {
+    most: usize,
+    accounts: Accounts,
+    opened: RefCell<VecDeque<Rc<Opened>>>,
+    reads_left: Cell<usize>,
+    /// Rings when a read has ended.
+    ended: Bell,
+    /// Of a batch that is larger than [`DISK_READ_BYTES`] twice: its reader did not know, and has reserved no memory for it.
+    large_reads: Line,
+    /// By time: each holds a batch and its codec's window, which the producer has chosen.
+    searches: Line,
+}
+
+/// Entitles a read to open a segment's files.
+pub(in crate::log) struct Permit(OpenSegments);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let cache = &self.0.0;
+        cache.reads_left.set(cache.reads_left.get() + 1);
+        cache.ended.ring();
+    }
+}
+
+impl OpenSegments {
+    /// None yet; so many are kept, and so many read at the same time.
+    pub(crate) fn new(descriptors: &SegmentDescriptors, accounts: &Accounts) -> OpenSegments {
+        // A read takes a whole run, however little its reader has asked for and reserved.
+        let reads = descriptors.reads.min(2 * accounts.limit(Class::Answers) / DISK_READ_BYTES);
+        OpenSegments(Rc::new(Cache {
+            most: descriptors.cached,
+            accounts: accounts.clone(),
+            opened: RefCell::default(),
+            reads_left: Cell::new(reads),
+            ended: Bell::default(),
+            large_reads: Line::default(),
+            searches: Line::default(),
+        }))
+    }
+
+    /// Forgets the segments of a partition: its topic is gone, or it has other runs.
+    pub(crate) fn forget(&self, id: PartitionId) {
+        self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
+    }
+
+    /// Waits until another read may begin.
+    pub(in crate::log) async fn permit(&self) -> Permit {
+        let left = || self.0.reads_left.get().checked_sub(1);
+        self.0.reads_left.set(self.0.ended.until(left).await);
+        Permit(self.clone())
+    }
+
+    /// Waits until a read of that log's segments may begin.
+    ///
+    /// # Errors
+    /// See [`directory::check`].
+    pub(in crate::log) async fn permit_for(&self, io: &Io, log: &SharedLog) -> io::Result<Permit> {
+        let permit = self.permit().await;
+        directory::check(io, log).await.map(|()| permit)
+    }
+
+    fn get(&self, id: PartitionId, segment: &Segment) -> Option<Rc<Opened>> {
+        let mut cache = self.0.opened.borrow_mut();
+        let at = cache.iter().rposition(|opened| opened.key == (id, segment.name(), segment.size))?;
+        let opened = cache.remove(at)?;
+        cache.push_back(opened.clone());
+        Some(opened)
+    }
+
+    /// Keeps a sealed segment, unless there is no memory for its runs even without the others.
+    fn put(&self, key: Key, file: File, runs: Rc<Vec<Run>>) {
+        let mut cache = self.0.opened.borrow_mut();
+        if cache.len() >= self.0.most {
+            cache.pop_front();
+        }
+        let mut held = self.0.accounts.nothing(Class::Indexes);
+        while !held.try_grow(runs.capacity() * size_of::<Run>()) {
+            if cache.pop_front().is_none() {
+                return;
+            }
+        }
+        let aborted = OnceCell::new();
+        cache.push_back(Rc::new(Opened { key, file, runs, aborted, _held: held }));
+    }
+}
+
+/// What a read from a segment came to.
+enum Read {
+    Found(Found),
+    /// Compaction has left nothing from the offset up to this one.
+    Gap(i64),
+}
+
+/// A read from a segment that is ready to be done without the log.
+pub(in crate::log) struct DiskRead {
+    id: PartitionId,
+    dir: Rc<Path>,
+    pub(in crate::log) segment: Segment,
+    active: Option<(File, Rc<Vec<Run>>)>,
+}
+
+/// Reads whole batches from the one that holds `offset` on, of those that end at or before `end_offset`, up to
+/// `max_bytes`; if `at_least_one`, the first even if it is larger. `offset` lies within the log.
+pub(crate) async fn read(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    offset: i64,
+    end_offset: i64,
+    max_bytes: usize,
+    at_least_one: bool,
+) -> io::Result<Found> {
+    if offset >= end_offset {
+        return Ok(Found::Batches(Vec::new()));
+    }
+    if max_bytes == 0 && !at_least_one {
+        return Ok(Found::TooLarge);
+    }
+    let mut offset = offset;
+    while offset < end_offset {
+        let visible_end = {
+            let log = log.borrow();
+            if log.damage_at(offset).is_some() {
+                return Ok(Found::Damaged);
+            }
+            // Whoever reads on meets the damage and is told; a gap in an answer would pass for a compacted log.
+            let visible_end = end_offset.min(log.damage_above(offset));
+            // Memory may have what compaction has removed: deleted values, or aborted ones of which no index tells any more.
+            let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
+            if let Some(chunks) = tail.and_then(|tail| tail.read(offset, visible_end, max_bytes, at_least_one)) {
+                return Ok(Found::of(chunks, at_least_one));
+            }
+            visible_end
+        };
+        // A plan has hold of an open file.
+        let _permit = opened.permit_for(io, log).await?;
+        let disk =
+            plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
+        let Some(disk) = disk else {
+            // Compaction may have left nothing of the last segment: then the log goes on in the tail, until a new one has batches.
+            let log = log.borrow();
+            if !(log.log_start_offset()..log.compacted_end()).contains(&offset) {
+                break;
+            }
+            offset = log.compacted_end();
+            continue;
+        };
+        let name = disk.segment.name();
+        match disk.run(io, opened, offset, visible_end, max_bytes, at_least_one).await {
+            // Compaction has put another segment in its place, or its records were given up.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
+                if offset < log.borrow().log_start_offset() {
+                    return Err(error);
+                }
+            }
+            Ok(Read::Gap(end)) => offset = end,
+            Ok(Read::Found(found)) => return Ok(found),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Found::Batches(Vec::new()))
+}
+
+/// The aborted transactions of which `[offset, end_offset)` may hold records, in the order of their markers.
+/// All transactions that begin there have ended: the range lies below the last stable offset.
+///
+/// # Errors
+/// `InvalidData` if an index and what it is rebuilt from are damaged, so that nobody can say what was aborted there.
+pub(crate) async fn aborted_transactions(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    offset: i64,
+    end_offset: i64,
+) -> io::Result<Vec<AbortedTransaction>> {
+    let mut found = Vec::new();
+    // What ended before it is found already, whatever segments tell of it meanwhile.
+    let mut from = offset;
+    loop {
+        let (dir, id, segments) = {
+            let log = log.borrow();
+            let at = log.segments.partition_point(|segment| segment.end_offset <= from);
+            let with_aborted = (at..log.segments.len()).find(|at| log.segments[*at].aborted > 0);
+            let active = log.segments.active.as_ref().filter(|active| {
+                with_aborted.is_none_or(|at| log.segments[at].base_offset == active.segment.base_offset)
+            });
+            if with_aborted.is_none() || active.is_some() {
+                let in_segment = active.filter(|active| active.segment.end_offset > from).map(|active| &active.aborted);
+                let rest = in_segment.into_iter().flatten().chain(&log.aborted);
+                transaction_index::collect(rest, (offset, from), end_offset, &mut found);
+                return reject_unknown(found);
+            }
+            (log.dir.clone(), log.id, log.segments[..=with_aborted.expect("there is one")].to_vec())
+        };
+        let segment = segments.last().expect("there is one");
+        let cached = opened.get(id, segment);
+        let loaded = cached.as_ref().and_then(|opened| opened.aborted.get().cloned());
+        let entries = match loaded {
+            Some(entries) => entries,
+            None => {
+                let _permit = opened.permit_for(io, log).await?;
+                let loaded = transaction_index::load_or_rebuild(io, &dir, &segments).await;
+                let is_whole = loaded.as_ref().is_ok_and(|loaded| loaded.in_file);
+                // Compaction may have put others in their place: of files that are gone nobody can say what was aborted.
+                if !is_whole && !log.borrow().is_deleted() && log.borrow().segments.place_of(&segments).is_none() {
+                    continue;
+                }
+                Rc::new(loaded?.entries)
+            }
+        };
+        if let Some(opened) = cached {
+            opened.aborted.get_or_init(|| entries.clone());
+        }
+        if transaction_index::collect(&*entries, (offset, from), end_offset, &mut found) {
+            return reject_unknown(found);
+        }
+        from = segment.end_offset;
+    }
+}
+
+/// The transactions; fails if one of them stands for lost ones.
+fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTransaction>> {
+    match found.iter().find(|entry| entry.is_unknown()) {
+        Some(lost) => {
+            let (from, to) = (lost.first_offset, lost.last_offset);
+            let why = format!("which transactions from {from} to {to} were aborted is lost");
+            Err(io::Error::new(io::ErrorKind::InvalidData, why))
+        }
+        None => Ok(found),
+    }
+}
+
+/// The read of the segment that holds `offset`, or else of the next one.
+pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
+    let at = log.segments.partition_point(|segment| segment.end_offset <= offset);
+    let segment = *log.segments.get(at)?;
+    // While a drain holds the active segment, it is read as the log's list of segments has it.
+    let active = log.segments.active.as_ref().filter(|active| active.segment.base_offset == segment.base_offset);
+    let active = active.map(|active| {
+        let runs: Vec<Run> = active.runs.iter().copied().chain(active.segment.open_run).collect();
+        (active.file().clone(), Rc::new(runs))
+    });
+    Some(DiskRead { id: log.id, dir: log.dir.clone(), segment, active })
+}
+
+impl DiskRead {
+    async fn open(&self, io: &Io, opened: &OpenSegments) -> io::Result<(File, Rc<Vec<Run>>)> {
+        if let Some((file, runs)) = &self.active {
+            return Ok((file.clone(), runs.clone()));
+        }
+        if let Some(opened) = opened.get(self.id, &self.segment) {
+            return Ok((opened.file.clone(), opened.runs.clone()));
+        }
+        let (file, runs) = self.files(io).await?;
+        let runs = Rc::new(runs);
+        if self.segment.sealed {
+            opened.put((self.id, self.segment.name(), self.segment.size), file.clone(), runs.clone());
+        }
+        Ok((file, runs))
+    }
+
+    /// The segment's file and its runs, of which nobody is told.
+    pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<Run>)> {
+        if let Some((file, runs)) = &self.active {
+            return Ok((file.clone(), runs.to_vec()));
+        }
+        let file = io.open(&self.segment.log_path(&self.dir), OpenMode::Read).await?;
+        let mut runs = segment::load_index(io, &self.dir, &self.segment).await?;
+        runs.extend(self.segment.open_run);
+        Ok((file, runs))
+    }
+
+    async fn run(
+        self,
+        io: &Io,
+        opened: &OpenSegments,
+        offset: i64,
+        end_offset: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> io::Result<Read> {
+        let (file, runs) = self.open(io, opened).await?;
+        let offset = offset.max(self.segment.base_offset);
+        let first = offset_index::find(&runs, offset);
+        // No run where there must be one: of an index that was rebuilt, its batches are damaged.
+        let Some(first_run) = runs.get(first).copied().filter(|run| run.base_offset <= offset) else {
+            return Ok(Read::Found(Found::Damaged));
+        };
+        let wanted = max_bytes.min(DISK_READ_BYTES) as u64;
+        let mut last = first;
+        while runs
+            .get(last + 1)
+            .filter(|run| run.base_offset == runs[last].end_offset)
+            .is_some_and(|run| run.end_position() - first_run.position <= wanted && run.base_offset < end_offset)
+        {
+            last += 1;
+        }
+        let start = first_run.position - first_run.position % BLOCK as u64;
+        let end = runs[last].end_position();
+        let is_large = first_run.length as usize > 2 * DISK_READ_BYTES;
+        let _turn = if is_large { Some(opened.0.large_reads.turn().await) } else { None };
+        // A block that cannot be read costs its run, as one that holds other bytes does.
+        let (bytes, _) = file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
+        let bytes = bytes.freeze();
+        let mut taken = Taken::new(max_bytes, at_least_one);
+        let is_before = |bytes: &Bytes| batches(bytes).flatten().all(|batch| batch.last_offset() < offset);
+        let mut gap = None;
+        for run in &runs[first..=last] {
+            let from = (run.position - start) as usize;
+            let to = (from + run.length as usize).min(bytes.len());
+            let run_bytes = bytes.slice(from.min(to)..to);
+            if run_bytes.len() == run.length as usize
+                && (planted!(NoCrcAtRecovery) || crc32c::crc32c(&run_bytes) == run.crc)
+            {
+                if self.segment.generation > 0 && taken.is_empty() && is_before(&run_bytes) {
+                    gap = Some(run.end_offset);
+                    continue;
+                }
+                gap = None;
+                if !take_bounded(&mut taken, &run_bytes, run, offset, end_offset) {
+                    break;
+                }
+                continue;
+            }
+            if planted!(ReaderPassesOverDamage) {
+                continue;
+            }
+            tracing::error!(partition = %self.id, base_offset = run.base_offset, "a run of the segment does not match its checksum");
+            // None of its batches: one that passes its own CRC may have been meant for another place.
+            if taken.is_empty() {
+                return Ok(Read::Found(Found::Damaged));
+            }
+            break;
+        }
+        Ok(match gap {
+            Some(end) => Read::Gap(end),
+            None => Read::Found(Found::of(taken.into_chunks(), at_least_one)),
+        })
+    }
+}
+
+/// Whether neighbouring runs are as they were written, each.
+pub(crate) async fn check_runs(io: &Io, file: &File, runs: &[Run]) -> io::Result<Vec<bool>> {
+    let (Some(first), Some(last)) = (runs.first(), runs.last()) else { return Ok(Vec::new()) };
+    let start = first.position - first.position % BLOCK as u64;
+    let (bytes, _) = file.read_around_faults(io, start, round_up((last.end_position() - start) as usize)).await?;
+    let is_whole = |run: &Run| {
+        let from = (run.position - start) as usize;
+        bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc)
+    };
+    Ok(runs.iter().map(is_whole).collect())
+}
+
+/// Takes the batches of a whole run that end at or before `end_offset`.
+fn take_bounded(taken: &mut Taken, bytes: &Bytes, run: &Run, offset: i64, end_offset: i64) -> bool {
+    if run.end_offset <= end_offset {
+        return taken.take(bytes, run.base_offset, offset);
+    }
+    let mut to = 0;
+    for batch in batches(bytes) {
+        match batch {
+            Ok(batch) if batch.last_offset() < end_offset => to += batch.total_size(),
+            _ => break,
+        }
+    }
+    taken.take(&bytes.slice(..to), run.base_offset, offset);
+    false
+}
+
+/// A record found by its time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TimedOffset {
+    /// The record's timestamp in milliseconds.
+    pub timestamp: i64,
+    /// Its offset.
+    pub offset: i64,
+    /// The epoch of its batch.
+    pub leader_epoch: i32,
+}
+
+/// What to look for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// The first record with this timestamp or a later one.
+    AtOrAfter(i64),
+    /// The first record with the greatest timestamp of all.
+    Greatest,
+}
+
+/// Looks for a record by its time among those below `end_offset`. Segments and runs that cannot hold it are
+/// passed over by what their index says; the others are read. Where a damaged run may hold it, that run's offset is
+/// the answer, with the time that was asked for: who reads there is told of the damage.
+pub(crate) async fn find_by_time(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    wanted: Wanted,
+    end_offset: i64,
+) -> io::Result<Option<TimedOffset>> {
+    let _turn = opened.0.searches.turn().await;
+    let mut scratch = Scratch::new();
+    let (target, start) = {
+        let log = log.borrow();
+        match wanted {
+            Wanted::AtOrAfter(timestamp) => (timestamp, log.log_start_offset()),
+            // As in Kafka also a deleted one, as long as its segment is there.
+            Wanted::Greatest => match greatest_timestamp(&log, end_offset) {
+                Some(timestamp) => (timestamp, log.segments.first().map_or(0, |first| first.base_offset)),
+                None => return Ok(None),
+            },
+        }
+    };
+    let mut offset = start;
+    let pace = Pace::new(io);
+    loop {
+        let Some(from) = next_candidate(io, log, opened, offset, target).await? else {
+            return Ok(None);
+        };
+        // A run is read as a whole in any case.
+        let Found::Batches(chunks) = read(io, log, opened, from, end_offset, RUN_BYTES, true).await? else {
+            return Ok(Some(TimedOffset { timestamp: target, offset: from, leader_epoch: -1 }));
+        };
+        if chunks.is_empty() {
+            return Ok(None);
+        }
+        for batch in chunks.iter().flat_map(|chunk| batches(chunk)).flatten() {
+            if let Some(found) = first_in_batch(&batch, target, start, &mut scratch, &pace).await {
+                return Ok(Some(found));
+            }
+            offset = batch.last_offset() + 1;
+        }
+    }
+}
+
+/// One past the last offset that is lost with the damaged one.
+///
+/// # Errors
+/// If there is a lack of something, or the disk fails.
+pub(crate) async fn end_of_damage(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
+    if let Some((_, end)) = log.borrow().damage_at(offset) {
+        return Ok(end);
+    }
+    let _permit = opened.permit_for(io, log).await?;
+    let disk = plan(&log.borrow(), offset);
+    let Some(disk) = disk else { return Ok(offset + 1) };
+    let runs = match disk.open(io, opened).await {
+        // All of it is lost.
+        Err(error) if DiskFault::is_of_file(&error) => return Ok(disk.segment.end_offset),
+        opened => opened?.1,
+    };
+    let run = runs.iter().find(|run| run.end_offset > offset);
+    // Where no run is there is none that could be read.
+    Ok(run
+        .map_or(disk.segment.end_offset, |run| if run.base_offset > offset { run.base_offset } else { run.end_offset }))
+}
+
+fn greatest_timestamp(log: &Log, end_offset: i64) -> Option<i64> {
+    let segments = log.segments.iter().filter(|segment| segment.size > 0).map(|segment| segment.max_timestamp);
+    let chunks = log.tail.from(log.drained_end_offset).filter(|chunk| chunk.end_offset <= end_offset);
+    let tail = chunks.flat_map(|chunk| batches(&chunk.bytes)).flatten().map(|batch| batch.max_timestamp());
+    segments.chain(tail).max()
+}
+
+/// The first offset at or above `offset` where a batch with a time of `target` or later may start.
+async fn next_candidate(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    mut offset: i64,
+    target: i64,
+) -> io::Result<Option<i64>> {
+    loop {
+        let _permit = opened.permit_for(io, log).await?;
+        let disk = {
+            let log = log.borrow();
+            if offset >= log.drained_end_offset {
+                let batches = log.tail.from(offset).flat_map(|chunk| batches(&chunk.bytes)).flatten();
+                let mut later =
+                    batches.filter(|batch| batch.last_offset() >= offset && batch.max_timestamp() >= target);
+                return Ok(later.next().map(|batch| offset.max(batch.base_offset())));
+            }
+            let segment =
+                log.segments.iter().find(|segment| segment.end_offset > offset && segment.max_timestamp >= target);
+            match segment {
+                Some(segment) => {
+                    offset = offset.max(segment.base_offset);
+                    plan(&log, offset)
+                }
+                None => None,
+            }
+        };
+        let Some(disk) = disk else {
+            offset = log.borrow().drained_end_offset;
+            continue;
+        };
+        let end = disk.segment.end_offset;
+        let (_, runs) = match disk.open(io, opened).await {
+            // Compaction or retention was faster.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(disk.segment.name()) => {
+                continue;
+            }
+            opened => opened?,
+        };
+        let run = runs.iter().find(|run| run.end_offset > offset && run.max_timestamp >= target);
+        match run {
+            Some(run) => return Ok(Some(offset.max(run.base_offset))),
+            None => offset = end,
+        }
+    }
+}
+
+async fn first_in_batch(
+    batch: &BatchView<'_>,
+    target: i64,
+    start: i64,
+    scratch: &mut Scratch,
+    pace: &Pace,
+) -> Option<TimedOffset> {
+    if batch.max_timestamp() < target {
+        return None;
+    }
+    let leader_epoch = batch.partition_leader_epoch();
+    if batch.attributes().timestamp_type() == TimestampType::LogAppendTime {
+        return Some(TimedOffset {
+            timestamp: batch.max_timestamp(),
+            offset: batch.base_offset().max(start),
+            leader_epoch,
+        });
+    }
+    let wanted = |timestamp, offset| timestamp >= target && offset >= start;
+    let work = async |bytes: usize| pace.spend(bytes.div_ceil(BYTES_PER_COST)).await;
+    let (timestamp, offset) = batch.first_record(scratch, wanted, &work).await?;
+    Some(TimedOffset { timestamp, offset, leader_epoch })
+}

@@ -1,0 +1,417 @@
+//! The memory of one core's tails: which buffers hold durable batches, oldest first, and which of them may go.
+//!
+//! A journal group is one buffer, shared by the chunks of all partitions that have a part in it. Chunks that are in a
+//! segment may go at any time. A chunk that is not yet, is *pinned*: with few of them in a buffer they are copied out of
+//! it, with many the buffer stays and is looked at again later; in neither case do they keep a later buffer from going.
+//! To look at all chunks of a buffer costs as much as it has partitions, so that one that stays is *passed over* for a while.
+//! Invariant: with nothing pinned, what is held stays within the budget after each [`TailCache::evict`].
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{Log, SharedLog};
+use crate::io::buffer::capacity_for;
+use crate::log::PartitionId;
+
+/// A chunk, by its partition and its end.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    id: PartitionId,
+    end_offset: i64,
+    /// The address of its own memory, if it was copied out of a buffer.
+    copy: Option<usize>,
+}
+
+impl Place {
+    /// The bytes of the chunk that are in no segment yet, if it still lies where it was: in its own memory, or in that.
+    fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
+        let own = self.copy.map(|at| at..at + 1);
+        log.pinned_in(own.as_ref().unwrap_or(memory), self.end_offset)
+    }
+}
+
+/// A buffer, by the addresses of its bytes, and the chunks that may lie in it; or copies of some, which have none in common.
+struct Held {
+    /// Grows from the front to the back.
+    number: u64,
+    memory: Range<usize>,
+    /// What it takes of the budget.
+    bytes: usize,
+    chunks: Vec<Place>,
+    /// Its largest pinned chunk when they were last looked at. While that is pinned the buffer is passed over.
+    largest: Option<Place>,
+    /// How often it has been passed over since, and how often it is to be at most: twice as often each time.
+    passed: u32,
+    most_passed: u32,
+}
+
+/// A buffer is passed over no more often than this: its largest chunk may be that of an idle partition.
+const MOST_PASSED: u32 = 64;
+
+impl Held {
+    fn new(memory: Range<usize>, bytes: usize, chunks: Vec<Place>) -> Held {
+        Held { number: 0, memory, bytes, chunks, largest: None, passed: 0, most_passed: 0 }
+    }
+
+    /// Whether there is no sense in looking at its chunks now.
+    fn is_passed_over(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
+        let Some(largest) = self.largest.filter(|_| self.passed < self.most_passed) else { return false };
+        self.passed += 1;
+        log_of(largest.id).is_some_and(|log| largest.pinned(&log.borrow(), &self.memory).is_some())
+    }
+
+    /// It stays, for that chunk among others.
+    fn stay(&mut self, largest: Option<Place>) {
+        (self.largest, self.passed) = (largest, 0);
+        self.most_passed = (2 * self.most_passed).clamp(1, MOST_PASSED);
+    }
+}
+
+/// See the module.
+pub(crate) struct TailCache {
+    held: VecDeque<Held>,
+    last_number: u64,
+    bytes: usize,
+    budget: usize,
+}
+
+impl TailCache {
+    /// An empty one that is to hold no more than `budget` bytes.
+    pub(crate) fn new(budget: usize) -> TailCache {
+        TailCache { held: VecDeque::new(), last_number: 0, bytes: 0, budget }
+    }
+
+    /// Bytes held.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// It is to hold no more than `budget` bytes from the next [`TailCache::evict`] on.
+    pub(crate) fn set_budget(&mut self, budget: usize) {
+        self.budget = budget;
+    }
+
+    /// A buffer whose chunks, by partition and end offset, have become part of their logs.
+    pub(crate) fn note(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
+        if chunks.is_empty() {
+            return;
+        }
+        let place = |(id, end_offset)| Place { id, end_offset, copy: None };
+        let chunks = chunks.into_iter().map(place).collect();
+        let start = buffer.as_ptr() as usize;
+        self.hold(Held::new(start..start + buffer.len(), capacity_for(buffer.len()), chunks));
+    }
+
+    fn hold(&mut self, held: Held) {
+        self.bytes += held.bytes;
+        self.last_number += 1;
+        self.held.push_back(Held { number: self.last_number, ..held });
+    }
+
+    /// Lets the oldest buffers go while there is more than the budget allows, looking at `most` of them.
+    pub(crate) fn evict(&mut self, most: usize, log_of: impl Fn(PartitionId) -> Option<SharedLog>) -> usize {
+        let before = self.bytes;
+        for _ in 0..most.min(self.held.len()) {
+            if self.bytes <= self.budget {
+                break;
+            }
+            let held = self.held.pop_front().expect("so many are held");
+            self.bytes -= held.bytes;
+            let left = self.held.len();
+            self.let_go(held, &log_of);
+            if planted!(EvictionStopsAtPinned) && self.held.len() > left {
+                let pinned = self.held.pop_back().expect("it was put back");
+                self.held.push_front(Held { number: 0, ..pinned });
+                break;
+            }
+        }
+        before.saturating_sub(self.bytes)
+    }
+
+    /// Forgets what is held for partitions that are gone, in the buffers from this one on, until it has looked at so many
+    /// chunks; gives where to go on, `None` if that was all. What is put behind the last one meanwhile has been looked at.
+    pub(crate) fn forget_gone(
+        &mut self,
+        from: u64,
+        chunks: usize,
+        is_gone: impl Fn(PartitionId) -> bool,
+    ) -> Option<u64> {
+        let first = self.held.partition_point(|held| held.number < from);
+        let mut looked_at = 0;
+        for held in self.held.range_mut(first..) {
+            if looked_at >= chunks {
+                return Some(held.number);
+            }
+            looked_at += 1 + held.chunks.len();
+            held.chunks.retain(|place| !is_gone(place.id));
+            if held.chunks.is_empty() {
+                self.bytes -= std::mem::take(&mut held.bytes);
+            }
+        }
+        self.held.retain(|held| !held.chunks.is_empty());
+        None
+    }
+
+    /// Whether no more is held than may be.
+    pub(crate) fn is_within_budget(&self) -> bool {
+        self.bytes <= self.budget
+    }
+
+    /// How many buffers are held.
+    pub(crate) fn len(&self) -> usize {
+        self.held.len()
+    }
+
+    fn let_go(&mut self, mut held: Held, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) {
+        if held.is_passed_over(log_of) {
+            return self.hold(held);
+        }
+        let (mut pinned_bytes, mut largest) = (0, (0, None));
+        held.chunks.retain(|place| {
+            let Some(log) = log_of(place.id) else { return false };
+            let mut log = log.borrow_mut();
+            log.evict_before(place.end_offset);
+            let pinned = place.pinned(&log, &held.memory);
+            pinned_bytes += pinned.unwrap_or(0);
+            if pinned.is_some_and(|bytes| bytes > largest.0) {
+                largest = (pinned.unwrap_or(0), Some(*place));
+            }
+            pinned.is_some()
+        });
+        if held.chunks.is_empty() {
+            return;
+        }
+        held.stay(largest.1);
+        if held.memory.is_empty() {
+            // Copies, each in memory of its own: what is left of them is what they take.
+            held.bytes = pinned_bytes;
+            return self.hold(held);
+        }
+        if 2 * pinned_bytes > held.bytes {
+            return self.hold(held);
+        }
+        for place in &mut held.chunks {
+            let log = log_of(place.id).expect("it was just there");
+            place.copy = Some(log.borrow_mut().copy_out(place.end_offset));
+        }
+        self.hold(Held { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+    use std::rc::Rc;
+    use std::sync::{Arc, Weak};
+
+    use super::*;
+    use crate::io::buffer::Buffer;
+    use crate::log::journal::commit_group::{Entry, EntryKind};
+    use crate::log::recovery::log_checkpoint::LogRecord;
+    use crate::log::segment::chunk::Chunk;
+    use crate::protocol::Uuid;
+
+    const GROUP: usize = 64 << 10;
+
+    /// Logs whose chunks share buffers as those of journal groups do.
+    struct Bench {
+        cache: TailCache,
+        logs: BTreeMap<PartitionId, SharedLog>,
+        /// What tells whether a group's memory is still in use.
+        groups: Vec<Weak<()>>,
+    }
+
+    /// A buffer that is told of.
+    struct Watched {
+        buffer: Buffer,
+        _alive: Arc<()>,
+    }
+
+    impl AsRef<[u8]> for Watched {
+        fn as_ref(&self) -> &[u8] {
+            &self.buffer
+        }
+    }
+
+    fn id(partition: i32) -> PartitionId {
+        PartitionId { topic_id: Uuid([7; 16]), partition }
+    }
+
+    impl Bench {
+        fn new(budget: usize) -> Bench {
+            Bench { cache: TailCache::new(budget), logs: BTreeMap::new(), groups: Vec::new() }
+        }
+
+        /// A group with so many bytes of each of these partitions has become durable.
+        fn group(&mut self, parts: &[(i32, usize)]) {
+            let alive = Arc::new(());
+            self.groups.push(Arc::downgrade(&alive));
+            let buffer = Bytes::from_owner(Watched { buffer: Buffer::zeroed(GROUP), _alive: alive });
+            let (mut chunks, mut at) = (Vec::new(), 0);
+            for (partition, len) in parts {
+                let id = id(*partition);
+                let log = self.logs.entry(id).or_insert_with(|| {
+                    Rc::new(RefCell::new(Log::restore(LogRecord::new(id), "/t".into(), Default::default())))
+                });
+                let base_offset = log.borrow().durable_end_offset();
+                let entry = Entry {
+                    kind: EntryKind::Append,
+                    id,
+                    ownership: 0,
+                    base_offset,
+                    end_offset: base_offset + 1,
+                    received_s: 0,
+                    cut: 0,
+                    length: *len as u32,
+                    crc: 0,
+                };
+                log.borrow_mut().append_durable(&entry, buffer.slice(at..at + len));
+                chunks.push((id, base_offset + 1));
+                at += len;
+            }
+            self.cache.note(&buffer, chunks);
+        }
+
+        fn drained(&self, partition: i32) {
+            let mut log = self.logs[&id(partition)].borrow_mut();
+            log.drained_end_offset = log.durable_end_offset();
+        }
+
+        fn evict(&mut self, most: usize) {
+            let logs = &self.logs;
+            self.cache.evict(most, |id| logs.get(&id).cloned());
+        }
+
+        fn groups_in_memory(&self) -> usize {
+            self.groups.iter().filter(|group| group.strong_count() > 0).count()
+        }
+    }
+
+    #[test]
+    fn an_idle_partition_keeps_nothing_but_its_own_few_bytes() {
+        let mut bench = Bench::new(4 * GROUP);
+        bench.group(&[(0, 100), (1, 60_000)]);
+        for _ in 0..100 {
+            bench.group(&[(1, 60_000)]);
+            bench.drained(1);
+            bench.evict(8);
+            assert!(bench.cache.bytes() <= 4 * GROUP);
+        }
+        assert!(bench.groups_in_memory() <= 4);
+        let idle = bench.logs[&id(0)].borrow();
+        assert_eq!(idle.undrained_bytes(), 100);
+        assert_eq!(idle.pinned_in(&(0..usize::MAX), 1), Some(100), "its record is still there");
+    }
+
+    /// A partition whose segment cannot be written is copied so with each checkpoint.
+    #[test]
+    fn what_is_written_to_a_newer_journal_file_is_counted_once() {
+        let mut bench = Bench::new(0);
+        bench.group(&[(0, 100), (1, 60_000)]);
+        for _ in 0..10 {
+            bench.drained(1);
+            bench.evict(usize::MAX);
+            let copy = Bytes::from(vec![0; 100]);
+            let chunk = Chunk { base_offset: 0, end_offset: 1, bytes: copy.clone(), file_sequence: 0, received_s: 0 };
+            bench.logs[&id(0)].borrow_mut().tail.moved(chunk);
+            bench.cache.note(&copy, vec![(id(0), 1)]);
+        }
+        bench.evict(usize::MAX);
+        assert_eq!((bench.cache.bytes(), bench.cache.len()), (100, 1));
+    }
+
+    #[test]
+    fn a_reader_of_small_slices_keeps_no_buffer() {
+        let mut bench = Bench::new(0);
+        for _ in 0..3 {
+            bench.group(&[(0, 100), (1, 60_000)]);
+        }
+        let read =
+            |partition| bench.logs[&id(partition)].borrow().tail.read(0, 3, usize::MAX, false).expect("it is there");
+        let (small, large) = (read(0), read(1));
+        assert_eq!((small.len(), small[0].len(), large.len()), (1, 300, 3));
+        bench.drained(0);
+        bench.drained(1);
+        bench.evict(usize::MAX);
+        assert_eq!(bench.groups_in_memory(), 3);
+        drop(large);
+        assert_eq!(bench.groups_in_memory(), 0);
+        drop(small);
+    }
+
+    #[test]
+    fn with_a_smaller_budget_the_oldest_go() {
+        let mut bench = Bench::new(6 * GROUP);
+        for _ in 0..6 {
+            bench.group(&[(0, 60_000)]);
+            bench.drained(0);
+            bench.evict(8);
+        }
+        assert_eq!(bench.groups_in_memory(), 6);
+        bench.cache.set_budget(2 * GROUP);
+        bench.evict(8);
+        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (2, 2 * GROUP));
+        assert!(bench.groups[5].strong_count() > 0, "the newest stays");
+    }
+
+    #[test]
+    fn pinned_buffers_stay_and_go_when_they_are_drained() {
+        let mut bench = Bench::new(2 * GROUP);
+        for _ in 0..10 {
+            bench.group(&[(0, 60_000)]);
+            bench.evict(64);
+        }
+        assert_eq!(bench.groups_in_memory(), 10, "nothing of it is in a segment");
+        bench.drained(0);
+        bench.evict(64);
+        assert_eq!(bench.groups_in_memory(), 2);
+        assert!(bench.cache.bytes() <= 2 * GROUP);
+    }
+
+    #[test]
+    fn what_stays_is_not_looked_at_each_time() {
+        const PARTS: i32 = 200;
+        let mut bench = Bench::new(0);
+        for _ in 0..20 {
+            bench.group(&(0..PARTS).map(|partition| (partition, 300)).collect::<Vec<_>>());
+        }
+        let (logs, looks) = (&bench.logs, std::cell::Cell::new(0));
+        for _ in 0..1000 {
+            bench.cache.evict(64, |id| {
+                looks.set(looks.get() + 1);
+                logs.get(&id).cloned()
+            });
+        }
+        let all = 1000 * 20 * PARTS;
+        assert!(looks.get() < all / 20, "{} of {all}", looks.get());
+        (0..PARTS).for_each(|partition| bench.drained(partition));
+        bench.evict(64);
+        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (0, 0), "and it goes when it can");
+    }
+
+    #[test]
+    fn what_many_idle_partitions_share_is_counted_until_it_is_drained_or_gone() {
+        let mut bench = Bench::new(GROUP);
+        for partition in 0..50 {
+            bench.group(&[(partition, 200), (1_000, 60_000)]);
+            bench.drained(1_000);
+            bench.evict(usize::MAX);
+        }
+        assert_eq!(bench.groups_in_memory(), 0, "their records were copied out");
+        assert_eq!(bench.cache.bytes(), 50 * 200);
+        let gone = |id: PartitionId| id.partition < 30;
+        bench.logs.retain(|id, _| !gone(*id));
+        let (mut from, mut slices) = (0, 0);
+        while let Some(next) = bench.cache.forget_gone(from, 10, gone) {
+            assert!(next > from, "it goes on");
+            (from, slices) = (next, slices + 1);
+        }
+        assert!(slices > 5, "a few at a time: {slices}");
+        assert_eq!(bench.cache.bytes(), 20 * 200);
+        assert_eq!(bench.cache.forget_gone(0, usize::MAX, |_| true), None);
+        assert_eq!((bench.cache.bytes(), bench.cache.len()), (0, 0));
+    }
+}

@@ -1,0 +1,294 @@
+//! Producers as a checkpoint keeps them: all of a partition's, or those that have changed.
+//!
+//! A producer's state is shared between the log, which goes on, and the checkpoint that is being made of it. It knows
+//! neither sequences nor fences: see [`super::state`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut};
+
+use super::state::ActiveProducer;
+use crate::limits::BATCHES_PER_PRODUCER;
+use crate::record::batch::{BatchView, NO_SEQUENCE};
+use crate::record::control::EndTransactionMarker;
+
+/// One batch of a producer, as it stands in the log.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ProducerBatch {
+    /// The sequence of its first record; −1 if a coordinator wrote it for the producer.
+    pub first_sequence: i32,
+    /// The sequence of its last record; they wrap from 2³¹−1 to 0.
+    pub last_sequence: i32,
+    /// The offset of its first record.
+    pub base_offset: i64,
+    /// The offset of its last record.
+    pub last_offset: i64,
+    /// Its greatest timestamp, in milliseconds.
+    pub timestamp: i64,
+}
+
+/// What is known of a producer at one offset of a log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Producer {
+    pub(super) epoch: i16,
+    /// The coordinator's epoch in the last marker, −1 before the first.
+    pub(super) coordinator_epoch: i32,
+    /// Where its open transaction begins.
+    pub(super) open_since: Option<i64>,
+    /// The offset of its newest batch or marker.
+    pub(super) last_offset: i64,
+    /// The timestamp of its newest batch or marker, in milliseconds.
+    pub(super) last_timestamp: i64,
+    /// Of the present epoch. None if a marker alone has brought that epoch.
+    batches: LastBatches,
+}
+
+/// Batches in their order, in place: one allocation for each producer.
+#[derive(Debug, Default, Clone)]
+struct LastBatches {
+    held: [ProducerBatch; BATCHES_PER_PRODUCER],
+    count: u8,
+}
+
+impl LastBatches {
+    fn all(&self) -> &[ProducerBatch] {
+        &self.held[..usize::from(self.count)]
+    }
+
+    fn push(&mut self, batch: ProducerBatch) {
+        if usize::from(self.count) == BATCHES_PER_PRODUCER {
+            self.held.rotate_left(1);
+            self.count -= 1;
+        }
+        self.held[usize::from(self.count)] = batch;
+        self.count += 1;
+    }
+}
+
+impl PartialEq for LastBatches {
+    fn eq(&self, other: &LastBatches) -> bool {
+        self.all() == other.all()
+    }
+}
+
+impl Eq for LastBatches {}
+
+impl Producer {
+    pub(in crate::log) fn new(epoch: i16) -> Producer {
+        Producer {
+            epoch,
+            coordinator_epoch: -1,
+            open_since: None,
+            last_offset: -1,
+            last_timestamp: -1,
+            batches: LastBatches::default(),
+        }
+    }
+
+    /// Its last batches, oldest first.
+    pub(super) fn batches(&self) -> &[ProducerBatch] {
+        self.batches.all()
+    }
+
+    pub(super) fn note_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+        self.enter_epoch(batch.producer_epoch());
+        self.last_offset = base_offset + i64::from(batch.last_offset_delta());
+        self.last_timestamp = batch.max_timestamp();
+        self.batches.push(ProducerBatch {
+            first_sequence: batch.base_sequence(),
+            last_sequence: batch.last_sequence(),
+            base_offset,
+            last_offset: self.last_offset,
+            timestamp: batch.max_timestamp(),
+        });
+        if batch.attributes().is_transactional() && self.open_since.is_none() {
+            self.open_since = Some(base_offset);
+        }
+    }
+
+    /// Gives where the transaction began that the marker ends, if one was open.
+    pub(super) fn note_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<i64> {
+        self.enter_epoch(marker.producer_epoch);
+        self.coordinator_epoch = marker.coordinator_epoch;
+        self.last_offset = offset;
+        self.last_timestamp = timestamp;
+        self.open_since.take()
+    }
+
+    /// As DescribeProducers tells it.
+    pub(super) fn told(&self, producer_id: i64) -> ActiveProducer {
+        ActiveProducer {
+            producer_id,
+            epoch: self.epoch,
+            last_sequence: self.batches().last().map_or(NO_SEQUENCE, |batch| batch.last_sequence),
+            last_timestamp: self.last_timestamp,
+            coordinator_epoch: self.coordinator_epoch,
+            open_since: self.open_since.unwrap_or(-1),
+        }
+    }
+
+    fn enter_epoch(&mut self, epoch: i16) {
+        if self.epoch != epoch {
+            self.batches = LastBatches::default();
+            self.epoch = epoch;
+        }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i16_le(self.epoch);
+        out.put_i32_le(self.coordinator_epoch);
+        out.put_i64_le(self.open_since.unwrap_or(-1));
+        out.put_i64_le(self.last_offset);
+        out.put_i64_le(self.last_timestamp);
+        out.put_u8(self.batches.count);
+        for batch in self.batches() {
+            out.put_i32_le(batch.first_sequence);
+            out.put_i32_le(batch.last_sequence);
+            out.put_i64_le(batch.base_offset);
+            out.put_i64_le(batch.last_offset);
+            out.put_i64_le(batch.timestamp);
+        }
+    }
+
+    fn decode(bytes: &mut &[u8]) -> Option<Producer> {
+        let epoch = bytes.try_get_i16_le().ok()?;
+        let coordinator_epoch = bytes.try_get_i32_le().ok()?;
+        let open_since = Some(bytes.try_get_i64_le().ok()?).filter(|offset| *offset >= 0);
+        let last_offset = bytes.try_get_i64_le().ok()?;
+        let last_timestamp = bytes.try_get_i64_le().ok()?;
+        let mut batches = LastBatches::default();
+        for _ in 0..bytes.try_get_u8().ok()? {
+            batches.push(ProducerBatch {
+                first_sequence: bytes.try_get_i32_le().ok()?,
+                last_sequence: bytes.try_get_i32_le().ok()?,
+                base_offset: bytes.try_get_i64_le().ok()?,
+                last_offset: bytes.try_get_i64_le().ok()?,
+                timestamp: bytes.try_get_i64_le().ok()?,
+            });
+        }
+        Some(Producer { epoch, coordinator_epoch, open_since, last_offset, last_timestamp, batches })
+    }
+}
+
+/// What a checkpoint says of a partition's producers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ProducerChanges {
+    /// Whether there are no others.
+    whole: bool,
+    /// The producers that are known no more, but for those among `known`.
+    forgotten: Vec<i64>,
+    known: BTreeMap<i64, Arc<Producer>>,
+}
+
+impl Default for ProducerChanges {
+    /// That there is none.
+    fn default() -> ProducerChanges {
+        ProducerChanges::new(true, Vec::new())
+    }
+}
+
+impl ProducerChanges {
+    pub(in crate::log) fn new(whole: bool, forgotten: Vec<i64>) -> ProducerChanges {
+        ProducerChanges { whole, forgotten, known: BTreeMap::new() }
+    }
+
+    pub(super) fn add(&mut self, producer_id: i64, producer: Arc<Producer>) {
+        self.known.insert(producer_id, producer);
+    }
+
+    /// Those that are known, as DescribeProducers tells them.
+    pub(crate) fn told(&self) -> impl Iterator<Item = ActiveProducer> {
+        self.known.iter().map(|(id, producer)| producer.told(*id))
+    }
+
+    pub(in crate::log) fn is_empty(&self) -> bool {
+        self.known.is_empty()
+    }
+
+    pub(super) fn into_known(self) -> BTreeMap<i64, Arc<Producer>> {
+        self.known
+    }
+
+    /// Adds what a later frame says.
+    pub(in crate::log) fn update(&mut self, later: ProducerChanges) {
+        if later.whole {
+            *self = later;
+            return;
+        }
+        later.forgotten.iter().for_each(|id| drop(self.known.remove(id)));
+        self.known.extend(later.known);
+    }
+
+    pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(u8::from(self.whole));
+        out.put_u32_le(self.forgotten.len() as u32);
+        self.forgotten.iter().for_each(|id| out.put_i64_le(*id));
+        out.put_u32_le(self.known.len() as u32);
+        for (id, producer) in &self.known {
+            out.put_i64_le(*id);
+            producer.encode(out);
+        }
+    }
+
+    pub(crate) fn decode(bytes: &mut &[u8]) -> Option<ProducerChanges> {
+        let whole = bytes.try_get_u8().ok()? != 0;
+        let forgotten = bytes.try_get_u32_le().ok()?;
+        let forgotten = (0..forgotten).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
+        ProducerChanges { forgotten, ..ProducerChanges::new(whole, Vec::new()) }.with_known(bytes)
+    }
+
+    /// As frames up to version 3 have them: always all.
+    pub(in crate::log) fn decode_all(bytes: &mut &[u8]) -> Option<ProducerChanges> {
+        ProducerChanges::default().with_known(bytes)
+    }
+
+    fn with_known(mut self, bytes: &mut &[u8]) -> Option<ProducerChanges> {
+        for _ in 0..bytes.try_get_u32_le().ok()? {
+            self.known.insert(bytes.try_get_i64_le().ok()?, Arc::new(Producer::decode(bytes)?));
+        }
+        Some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn producer(epoch: i16) -> Arc<Producer> {
+        Arc::new(Producer::new(epoch))
+    }
+
+    fn changes(whole: bool, forgotten: &[i64], known: &[(i64, i16)]) -> ProducerChanges {
+        let mut changes = ProducerChanges::new(whole, forgotten.to_vec());
+        known.iter().for_each(|(id, epoch)| changes.add(*id, producer(*epoch)));
+        changes
+    }
+
+    #[test]
+    fn later_frames_add_to_what_is_known() {
+        let mut said = changes(true, &[], &[(1, 0), (2, 0), (3, 0)]);
+        said.update(changes(false, &[2, 3], &[(1, 5), (3, 1)]));
+        assert_eq!(said, changes(true, &[], &[(1, 5), (3, 1)]), "who came back is known");
+        said.update(changes(true, &[], &[(9, 0)]));
+        assert_eq!(said, changes(true, &[], &[(9, 0)]));
+    }
+
+    #[test]
+    fn they_are_read_as_they_were_written_and_not_when_cut() {
+        let said = changes(false, &[4, 5], &[(1, 2), (7, 1)]);
+        let mut bytes = Vec::new();
+        said.encode(&mut bytes);
+        assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(said));
+        assert!((0..bytes.len()).all(|cut| ProducerChanges::decode(&mut &bytes[..cut]).is_none()));
+    }
+
+    #[test]
+    fn frames_of_version_3_hold_all() {
+        let mut bytes = Vec::new();
+        bytes.put_u32_le(1);
+        bytes.put_i64_le(8);
+        producer(3).encode(&mut bytes);
+        assert_eq!(ProducerChanges::decode_all(&mut &bytes[..]), Some(changes(true, &[], &[(8, 3)])));
+    }
+}

@@ -1,0 +1,609 @@
+//! The checkpoint of a journal: how far each partition is in its segments, and from which file a replay starts.
+//!
+//! Two files with the same frames, so that one damaged block loses nothing: a *generation* begins with a
+//! frame that holds every partition and goes on with frames that hold those that changed. Frames are
+//! chained by checksum and carry generation and index. A generation gets its name when its first frame is durable in
+//! both files: one that has a name and is whole in neither is damaged, whereas a start that did not come so far
+//! leaves nothing but `.new`. Invariant: a frame is written only after everything that it claims is flushed, and
+//! journal files are given up only after the frame is durable in both files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::log_checkpoint::LogRecord;
+use crate::io::buffer::{BLOCK, Buffer, round_up};
+use crate::io::fault::{DiskFault, Lack};
+use crate::io::{BYTES_COPIED_PER_COST, File, Io, OpenMode, Pace};
+use crate::limits::is_reachable;
+use crate::log::PartitionId;
+use crate::protocol::Uuid;
+
+const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
+/// 2: open transactions, coordinator epochs and counts of aborted transactions came in. 3: the checksum begins with the
+/// name of the directory, so that a misdirected write gives no journal the checkpoint of another. 4: a frame of changes
+/// holds only those producers that have changed. 5: a segment knows when its newest batch was received and
+/// what compaction has done to it, and a log how far that has come. 6: how often a log's end was cut off, and where the
+/// producers are noted that it knew where a segment begins. 7: a replica's high watermark.
+const VERSION: u16 = 7;
+/// That of a frame without any: a broker that is alone writes what it has before.
+const LONE_VERSION: u16 = 6;
+/// The oldest version that is still read.
+const OLDEST_VERSION: u16 = 3;
+/// A frame's flag: [`ReplayStart::is_end`].
+const IS_END: u16 = 1;
+const HEADER_BYTES: usize = 40;
+/// The header up to its checksum.
+const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 8;
+/// A generation is written anew when its changes outgrow it by this.
+const SLACK_BYTES: u64 = 1 << 20;
+
+/// Where the replay of a journal starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReplayStart {
+    /// The id of the journal that it is of.
+    pub journal: [u8; 16],
+    /// The first file that is still needed.
+    pub file_sequence: u64,
+    /// The last group known when the checkpoint was made: numbering never goes back behind it.
+    pub last_sequence: u64,
+    /// After a clean stop: that first file is still to be begun. Otherwise it is there, or lost.
+    pub is_end: bool,
+    /// When the wall clock was last taken for right, in seconds since 1970; 0 if it never was, or nobody knows.
+    pub clock_s: u32,
+}
+
+/// Stands for the id of a journal that has not been begun.
+const NO_JOURNAL: [u8; 16] = [0; 16];
+
+impl ReplayStart {
+    /// Whether it is that of [`Checkpoint::write_first`], which knows no log.
+    pub(crate) fn is_first(&self) -> bool {
+        self.journal == NO_JOURNAL
+    }
+}
+
+/// What a checkpoint says.
+#[derive(Debug, Clone)]
+pub(crate) struct Contents {
+    /// Its generation.
+    pub generation: u64,
+    /// Where the replay starts.
+    pub start: ReplayStart,
+    /// Every partition's record.
+    pub logs: BTreeMap<PartitionId, LogRecord>,
+}
+
+/// Ends the name of a copy that does not count any more.
+const GONE: &str = "gone";
+
+/// The checkpoint files of one journal, open for writing.
+pub(crate) struct Checkpoint {
+    io: Io,
+    dir: PathBuf,
+    generation: u64,
+    /// Generations that the next one replaces.
+    superseded: Vec<u64>,
+    files: Option<[File; 2]>,
+    position: u64,
+    snapshot_bytes: u64,
+    index: u32,
+    last_crc: u32,
+}
+
+fn path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
+    dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][mirror]))
+}
+
+/// Where it is until it has its name.
+fn new_path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
+    path(dir, generation, mirror).with_added_extension("new")
+}
+
+impl Checkpoint {
+    /// The successor of `generation`; the first write makes its files.
+    pub(crate) fn after(io: Io, dir: PathBuf, generation: u64) -> Checkpoint {
+        Checkpoint {
+            io,
+            dir,
+            generation,
+            superseded: Vec::new(),
+            files: None,
+            position: 0,
+            snapshot_bytes: 0,
+            index: 0,
+            last_crc: 0,
+        }
+    }
+
+    /// Says that there is nothing, before the journal's first file is begun: of a start that is cut off then nothing counts, and
+    /// the next one writes over what it left.
+    pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
+        let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
+        self.write_snapshot(start, std::iter::empty()).await?;
+        self.begin_anew();
+        Ok(())
+    }
+
+    /// Whether the next frame must hold every partition.
+    pub(crate) fn wants_snapshot(&self) -> bool {
+        self.files.is_none() || self.position > self.snapshot_bytes * 3 + SLACK_BYTES
+    }
+
+    /// A write has failed: what is after the last whole frame is not to be relied on, nor added to.
+    pub(crate) fn begin_anew(&mut self) {
+        if self.files.take().is_some() {
+            self.superseded.push(self.generation);
+        }
+    }
+
+    /// Begins a new generation with every partition; the older ones are removed once this one is durable.
+    pub(crate) async fn write_snapshot<'a>(
+        &mut self,
+        start: ReplayStart,
+        logs: impl Iterator<Item = &'a LogRecord>,
+    ) -> io::Result<()> {
+        self.begin_anew();
+        self.generation += 1;
+        // Until it is durable it is one of those that the next one replaces, whatever there is of it.
+        self.superseded.push(self.generation);
+        (self.position, self.index, self.last_crc) = (0, 0, 0);
+        if let Err(error) = self.begin_files(start, logs).await {
+            // On a full disk they would have the room that the next one needs.
+            self.files = None;
+            for mirror in 0..2 {
+                drop(self.io.remove_file(&new_path(&self.dir, self.generation, mirror)).await);
+            }
+            return Err(error);
+        }
+        self.snapshot_bytes = self.position;
+        // A crash may leave one its name and take the other file away, if nothing says yet that it is there.
+        self.io.sync_dir(&self.dir).await?;
+        for mirror in 0..2 {
+            let named = path(&self.dir, self.generation, mirror);
+            self.io.rename(&new_path(&self.dir, self.generation, mirror), &named).await?;
+        }
+        self.io.sync_dir(&self.dir).await?;
+        self.superseded.retain(|superseded| *superseded != self.generation);
+        // An older one that stayed would ask for journal files that are given up next.
+        while let Some(superseded) = self.superseded.last().copied() {
+            remove_generation(&self.io, &self.dir, superseded).await?;
+            self.superseded.pop();
+        }
+        Ok(())
+    }
+
+    async fn begin_files<'a>(
+        &mut self,
+        start: ReplayStart,
+        logs: impl Iterator<Item = &'a LogRecord>,
+    ) -> io::Result<()> {
+        let mode = OpenMode::Create;
+        let first = self.io.open(&new_path(&self.dir, self.generation, 0), mode).await?;
+        let second = self.io.open(&new_path(&self.dir, self.generation, 1), mode).await?;
+        self.files = Some([first, second]);
+        self.write(start, logs, &[]).await
+    }
+
+    /// Adds a frame with the partitions that changed and those that are gone.
+    pub(crate) async fn write_changes<'a>(
+        &mut self,
+        start: ReplayStart,
+        logs: impl Iterator<Item = &'a LogRecord>,
+        removed: &[PartitionId],
+    ) -> io::Result<()> {
+        self.write(start, logs, removed).await
+    }
+
+    async fn write<'a>(
+        &mut self,
+        start: ReplayStart,
+        logs: impl Iterator<Item = &'a LogRecord>,
+        removed: &[PartitionId],
+    ) -> io::Result<()> {
+        let frame = self.encode(start, logs, removed).await;
+        let files = self.files.clone().expect("a generation begins with a snapshot");
+        for file in files {
+            file.write_durable_at(self.position, frame.clone()).await?;
+        }
+        self.position += frame.len() as u64;
+        self.index += 1;
+        Ok(())
+    }
+
+    /// A snapshot may have the producers of very many: others have their turns meanwhile.
+    async fn encode<'a>(
+        &mut self,
+        start: ReplayStart,
+        logs: impl Iterator<Item = &'a LogRecord>,
+        removed: &[PartitionId],
+    ) -> Bytes {
+        let mut frame = vec![0; HEADER_BYTES];
+        let body = &mut frame;
+        body.put_slice(&start.journal);
+        body.put_u64_le(start.file_sequence);
+        body.put_u64_le(start.last_sequence);
+        let count_at = body.len();
+        body.put_u32_le(0);
+        let (mut count, pace) = (0u32, Pace::new(&self.io));
+        let mut version = LONE_VERSION;
+        for log in logs {
+            version = if log.is_of_replica() { VERSION } else { version };
+            let before = body.len();
+            log.encode(body);
+            count += 1;
+            pace.spend(1 + (body.len() - before) / BYTES_COPIED_PER_COST).await;
+        }
+        body[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
+        body.put_u32_le(removed.len() as u32);
+        for id in removed {
+            body.put_slice(&id.topic_id.0);
+            body.put_i32_le(id.partition);
+        }
+        // Older builds do not read so far.
+        body.put_u32_le(start.clock_s);
+        let (mut header, body) = frame.split_at_mut(HEADER_BYTES);
+        header.put_u32_le(MAGIC);
+        header.put_u16_le(version);
+        header.put_u16_le(if start.is_end { IS_END } else { 0 });
+        header.put_u64_le(self.generation);
+        header.put_u32_le(self.index);
+        header.put_u32_le(self.last_crc);
+        header.put_u64_le(body.len() as u64);
+        let (header, body) = frame.split_at(HEADER_BYTES);
+        let crc = checksum(&self.dir, &header[..CHECKED_HEADER_BYTES], body);
+        frame[CHECKED_HEADER_BYTES..HEADER_BYTES - 4].copy_from_slice(&crc.to_le_bytes());
+        self.last_crc = crc;
+        let mut buffer = Buffer::copy_of(&frame);
+        buffer.pad_to_block();
+        buffer.freeze()
+    }
+
+    /// See [`crate::log::journal::Journal::is_there`].
+    pub(crate) fn is_there(&self) -> bool {
+        self.files.iter().flatten().all(File::has_name)
+    }
+
+    /// What all partitions take in each copy, in bytes.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
+    /// The generation that is being written.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
+    }
+}
+
+/// What its copies are called while a generation is being removed: it does not count any more.
+fn gone_path(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("checkpoint-{generation:016}-{GONE}"))
+}
+
+/// Removes a generation. If a crash left one copy alone, and its newest frame were damaged, an older one would be believed, and
+/// ask for journal files that are given up. So one copy says that it counts no more for as long as there is the other.
+async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
+    let gone = gone_path(dir, generation);
+    for mirror in 0..2 {
+        unless_not_found(io.remove_file(&new_path(dir, generation, mirror)).await)?;
+        let copy = path(dir, generation, mirror);
+        match io.rename(&copy, &gone).await {
+            // There may be no room for another name.
+            Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => io.remove_file(&copy).await?,
+            renamed => unless_not_found(renamed)?,
+        }
+        io.sync_dir(dir).await?;
+    }
+    unless_not_found(io.remove_file(&gone).await)
+}
+
+fn unless_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Removes every generation but `keep`.
+pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io::Result<()> {
+    for generation in generations(io, dir).await?.into_keys() {
+        if Some(generation) != keep {
+            remove_generation(io, dir, generation).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The generations that have files, and whether they count.
+async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
+    let mut found = BTreeMap::new();
+    for entry in io.read_dir(dir).await? {
+        let name = entry.name.strip_prefix("checkpoint-").and_then(|name| name.split_once('-'));
+        if let Some((generation, copy)) = name
+            && let Ok(generation) = generation.parse()
+        {
+            *found.entry(generation).or_insert(true) &= copy != GONE;
+        }
+    }
+    Ok(found)
+}
+
+/// What a directory's complete generations say, newest first, and the newest number seen. There is more
+/// than one only after a crash in the midst of a change of generation, or of a start. A frame that is whole
+/// in neither file ends a generation: it was being written, and nothing relied on it.
+///
+/// # Errors
+/// `InvalidData` if there are generations with a name and none is whole.
+pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)> {
+    let mut found = Vec::new();
+    let numbers = generations(io, dir).await?;
+    let mut is_any_named = false;
+    for generation in counting(&numbers) {
+        let named = [read(io, &path(dir, generation, 0)).await?, read(io, &path(dir, generation, 1)).await?];
+        if named.iter().all(Option::is_none) {
+            continue;
+        }
+        is_any_named = true;
+        // While the second still waits for its name it can help already.
+        let new = [read(io, &new_path(dir, generation, 0)).await?, read(io, &new_path(dir, generation, 1)).await?];
+        let mirrors: Vec<Bytes> = named.into_iter().chain(new).flatten().collect();
+        found.extend(parse(dir, &mirrors, generation));
+    }
+    if found.is_empty() && is_any_named {
+        let what = format!(
+            "no checkpoint in {} is readable: both copies are damaged; restore the whole data directory as it was at one moment, for an older \
+             state of this part alone would give up what is newer",
+            dir.display()
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    }
+    Ok((found, numbers.keys().last().copied().unwrap_or(0)))
+}
+
+/// Those that count, newest first.
+fn counting(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
+    generations.iter().rev().filter(|(_, counts)| **counts).map(|(generation, _)| *generation)
+}
+
+/// All of a file, zeros where it cannot be read, which the other copy may make good; `None` if there is none.
+async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
+    match io.open(path, OpenMode::Read).await {
+        Ok(file) => {
+            let len = file.len().await?;
+            let (bytes, unreadable) = file.read_around_faults(io, 0, round_up(len as usize)).await?;
+            if !unreadable.is_empty() {
+                if planted!(MirrorFaultEndsStart) {
+                    return Err(io::Error::from_raw_os_error(libc::EIO));
+                }
+                tracing::error!(path = %path.display(), blocks = unreadable.len(), "a checkpoint's copy cannot be read whole");
+            }
+            Ok(Some(bytes.freeze()))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn checksum(dir: &Path, header: &[u8], body: &[u8]) -> u32 {
+    let name = dir.file_name().map_or(&[][..], |name| name.as_encoded_bytes());
+    crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(name), header), body)
+}
+
+fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<Contents> {
+    let mut contents: Option<Contents> = None;
+    for Frame { head, body, .. } in frames(dir, mirrors, generation) {
+        contents = Some(apply(contents, head, body, generation)?);
+    }
+    contents
+}
+
+/// The frames that are whole in any of the copies, up to the first that is in none.
+fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
+    let (mut position, mut index, mut last_crc) = (0, 0, 0);
+    std::iter::from_fn(move || {
+        let next = |bytes: &'a Bytes| frame(dir, bytes.get(position..)?, generation, index, last_crc);
+        let found = mirrors.iter().find_map(next)?;
+        position += round_up(HEADER_BYTES + found.body.len());
+        (index, last_crc) = (index + 1, found.crc);
+        Some(found)
+    })
+}
+
+/// The copies of a directory's newest generation that hold less than both together: what is left would be lost with the other.
+/// A crash may have left the second one without its last frame.
+///
+/// # Errors
+/// If they cannot be looked for.
+pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
+    for generation in counting(&generations(io, dir).await?) {
+        let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
+        let mut copies = [read(io, &paths[0]).await?, read(io, &paths[1]).await?];
+        if copies.iter().all(Option::is_none) {
+            continue;
+        }
+        for (mirror, copy) in copies.iter_mut().enumerate().filter(|(_, copy)| copy.is_none()) {
+            *copy = read(io, &new_path(dir, generation, mirror)).await?;
+        }
+        let all: Vec<Bytes> = copies.iter().flatten().cloned().collect();
+        let whole = frames(dir, &all, generation).count();
+        let is_damaged = |(mirror, copy): (usize, &Option<Bytes>)| {
+            let held = frames(dir, copy.as_slice(), generation).count();
+            held + mirror.min(held) < whole
+        };
+        let damaged = copies.iter().enumerate().map(is_damaged);
+        return Ok(paths
+            .into_iter()
+            .zip(damaged)
+            .filter(|(_, is_damaged)| *is_damaged)
+            .map(|(path, _)| path)
+            .collect());
+    }
+    Ok(Vec::new())
+}
+
+/// A whole frame.
+struct Frame<'a> {
+    head: Head,
+    body: &'a [u8],
+    crc: u32,
+}
+
+struct Head {
+    version: u16,
+    flags: u16,
+}
+
+/// The frame at the start of `bytes`, if it is the expected one and whole.
+fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc: u32) -> Option<Frame<'a>> {
+    let mut header = bytes.get(..HEADER_BYTES)?;
+    let checked = &bytes[..CHECKED_HEADER_BYTES];
+    if header.get_u32_le() != MAGIC {
+        return None;
+    }
+    let head = Head { version: header.get_u16_le(), flags: header.get_u16_le() };
+    if !(OLDEST_VERSION..=VERSION).contains(&head.version) {
+        return None;
+    }
+    let place = (header.get_u64_le(), header.get_u32_le(), header.get_u32_le());
+    let length = usize::try_from(header.get_u64_le()).ok()?;
+    let crc = header.get_u32_le();
+    let body = bytes.get(HEADER_BYTES..HEADER_BYTES.checked_add(length)?)?;
+    let whole = checksum(dir, checked, body) == crc;
+    (whole && place == (generation, index, last_crc)).then_some(Frame { head, body, crc })
+}
+
+fn apply(contents: Option<Contents>, head: Head, mut body: &[u8], generation: u64) -> Option<Contents> {
+    let body = &mut body;
+    let mut journal = [0; 16];
+    body.try_copy_to_slice(&mut journal).ok()?;
+    let (file_sequence, last_sequence) = (body.try_get_u64_le().ok()?, body.try_get_u64_le().ok()?);
+    if !is_reachable(file_sequence) || !is_reachable(last_sequence) {
+        return None;
+    }
+    let start = ReplayStart { journal, file_sequence, last_sequence, is_end: head.flags & IS_END != 0, clock_s: 0 };
+    let mut contents = contents.unwrap_or(Contents { generation, start, logs: BTreeMap::new() });
+    contents.start = start;
+    for _ in 0..body.try_get_u32_le().ok()? {
+        let log = LogRecord::decode(body, head.version)?;
+        match contents.logs.get_mut(&log.id) {
+            Some(known) => known.update(log),
+            None => drop(contents.logs.insert(log.id, log)),
+        }
+    }
+    for _ in 0..body.try_get_u32_le().ok()? {
+        let mut topic_id = [0; 16];
+        body.try_copy_to_slice(&mut topic_id).ok()?;
+        contents.logs.remove(&PartitionId { topic_id: Uuid(topic_id), partition: body.try_get_i32_le().ok()? });
+    }
+    contents.start.clock_s = body.try_get_u32_le().unwrap_or(0);
+    Some(contents)
+}
+
+const _: () = assert!(HEADER_BYTES <= BLOCK);
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::io::sim::{CrashKind, Faults, World};
+
+    const START: ReplayStart =
+        ReplayStart { journal: [7; 16], file_sequence: 1, last_sequence: 0, is_end: false, clock_s: 9 };
+
+    /// Writes a first generation until the power fails after so long; then the copy `mirror` is damaged, if it has its name.
+    /// Gives whether it had, and what is loaded then.
+    fn cut_off(seed: u64, after: Duration, mirror: usize) -> (bool, io::Result<(Vec<Contents>, u64)>) {
+        let world = World::new(seed, Faults::none());
+        let node = world.add_node();
+        world.start(node, 1, |io| async move {
+            Checkpoint::after(io, "/".into(), 0).write_snapshot(START, std::iter::empty()).await.expect("no faults");
+        });
+        world.run_for(after);
+        world.crash(node, CrashKind::PowerLoss);
+        let is_named = world.make_unreadable(node, &path(Path::new("/"), 1, mirror), 0..BLOCK as u64, false);
+        (is_named, world.block_on(node, |io| async move { load(&io, Path::new("/")).await }))
+    }
+
+    #[test]
+    fn a_copy_that_is_damaged_is_named() {
+        let world = World::new(1, Faults::none());
+        let node = world.add_node();
+        let look =
+            || world.block_on(node, |io| async move { damaged_copies(&io, Path::new("/")).await }).expect("a disk");
+        assert!(look().is_empty(), "there are none");
+        let written = world.block_on(node, |io| async move {
+            let mut checkpoint = Checkpoint::after(io, "/".into(), 0);
+            checkpoint.write_snapshot(START, std::iter::empty()).await?;
+            checkpoint.write_changes(START, std::iter::empty(), &[]).await?;
+            checkpoint.write_changes(START, std::iter::empty(), &[]).await
+        });
+        written.expect("no faults");
+        assert!(look().is_empty());
+        let second = path(Path::new("/"), 1, 1);
+        let lose = |block: u64| {
+            let block = block * BLOCK as u64;
+            assert!(world.make_unreadable(node, &second, block..block + BLOCK as u64, false));
+        };
+        lose(2);
+        assert!(look().is_empty(), "a kill may have come before it was written");
+        lose(1);
+        assert_eq!(look(), std::slice::from_ref(&second));
+    }
+
+    /// Seed 751 of the simulation: a crash had left one copy of a generation that was being removed, and its newest frame was
+    /// damaged. What the older one says asked for journal files that had long been used again, and partitions were suspended.
+    #[test]
+    fn of_a_generation_that_is_being_removed_no_older_state_comes_back() {
+        let mut cut_off = 0;
+        for seed in 0..1_000 {
+            let world = World::new(seed, Faults::none());
+            let node = world.add_node();
+            let is_written = Rc::new(Cell::new(false));
+            world.start(node, 1, |io| {
+                let is_written = is_written.clone();
+                async move {
+                    let mut checkpoint = Checkpoint::after(io.clone(), "/".into(), 0);
+                    checkpoint.write_snapshot(START, std::iter::empty()).await.expect("no faults");
+                    let start = |file_sequence| ReplayStart { file_sequence, ..START };
+                    checkpoint.write_changes(start(3), std::iter::empty(), &[]).await.expect("no faults");
+                    is_written.set(true);
+                    let mut next = Checkpoint::after(io.clone(), "/".into(), 1);
+                    next.write_snapshot(start(4), std::iter::empty()).await.expect("no faults");
+                    remove_others(&io, Path::new("/"), Some(2)).await.expect("no faults");
+                }
+            });
+            assert!(world.run_until(Duration::from_secs(1), || is_written.get()));
+            world.run_for(Duration::from_micros(seed % 500 * 4));
+            world.crash(node, CrashKind::PowerLoss);
+            let mirror = path(Path::new("/"), 1, (seed % 2) as usize);
+            world.make_unreadable(node, &mirror, BLOCK as u64..2 * BLOCK as u64, false);
+            let is_alone =
+                world.files(node).iter().filter(|(path, _)| path.to_string_lossy().contains("001-")).count() == 1;
+            cut_off += u64::from(is_alone);
+            let (contents, _) =
+                world.block_on(node, |io| async move { load(&io, Path::new("/")).await }).expect("readable");
+            let starts: Vec<_> = contents.iter().map(|contents| contents.start.file_sequence).collect();
+            assert!([&[3][..], &[4, 3], &[4]].contains(&&starts[..]), "seed {seed}: {starts:?}");
+        }
+        assert!(cut_off > 10, "{cut_off}");
+    }
+
+    /// Seed 167 of the simulation: of the first generation's two names a crash had left one.
+    #[test]
+    fn as_soon_as_one_copy_has_its_name_the_other_can_be_read() {
+        let (mut damaged, mut found) = (0, 0);
+        for seed in 0..2_000 {
+            let (is_named, loaded) = cut_off(seed, Duration::from_micros(seed % 200 * 5), (seed % 2) as usize);
+            let (contents, _) = loaded.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            assert!(!is_named || contents.len() == 1, "seed {seed}");
+            damaged += usize::from(is_named);
+            found += contents.len();
+        }
+        assert!(damaged > 100 && found > damaged && found < 2_000, "{damaged} damaged, {found} found");
+    }
+}

@@ -1,0 +1,74 @@
+//! The location of batches that bypassed the journal and were written straight to a segment.
+//!
+//! The journal stores an [`Extent`] in place of such batches. Recovery uses the extent to read and verify them.
+
+use std::io;
+use std::path::Path;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::Segment;
+use crate::io::buffer::{BLOCK, round_up};
+use crate::io::fault::DiskFault;
+use crate::io::{Io, OpenMode};
+use crate::log::PartitionId;
+
+/// Where in a partition's directory batches lie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Extent {
+    /// The base offset that names the segment.
+    pub segment: i64,
+    /// The position in its file of batches.
+    pub position: u64,
+    /// Their bytes.
+    pub length: u32,
+    /// CRC-32C over them.
+    pub crc: u32,
+}
+
+/// Its bytes in a journal entry.
+const EXTENT_ENTRY_BYTES: usize = 24;
+
+impl Extent {
+    pub(in crate::log) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(EXTENT_ENTRY_BYTES);
+        out.put_i64_le(self.segment);
+        out.put_u64_le(self.position);
+        out.put_u32_le(self.length);
+        out.put_u32_le(self.crc);
+        out
+    }
+
+    pub(in crate::log) fn decode(mut bytes: &[u8]) -> Option<Extent> {
+        let whole = bytes.len() == EXTENT_ENTRY_BYTES;
+        whole.then(|| Extent {
+            segment: bytes.get_i64_le(),
+            position: bytes.get_u64_le(),
+            length: bytes.get_u32_le(),
+            crc: bytes.get_u32_le(),
+        })
+    }
+
+    /// Its batches, from the segment in the partition's directory; `None` if they are not whole any more.
+    pub(crate) async fn read(&self, io: &Io, dir: &Path, id: PartitionId) -> io::Result<Option<Bytes>> {
+        let path = Segment::new(self.segment).log_path(dir);
+        let file = match io.open(&path, OpenMode::Read).await {
+            Err(error) if DiskFault::is_of_file(&error) => {
+                tracing::error!(partition = %id, extent = ?self, "batches written past the journal are lost: {error}");
+                return Ok(None);
+            }
+            file => file?,
+        };
+        let start = self.position - self.position % BLOCK as u64;
+        let from = (self.position - start) as usize;
+        let to = from + self.length as usize;
+        // What cannot be read comes as zeros, and does not match.
+        let bytes = file.read_around_faults(io, start, round_up(to)).await?.0.freeze();
+        let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
+        let whole = found.filter(|bytes| planted!(NoCrcAtRecovery) || crc32c::crc32c(bytes) == self.crc);
+        if whole.is_none() {
+            tracing::error!(partition = %id, extent = ?self, "batches that had been written past the journal are damaged");
+        }
+        Ok(whole)
+    }
+}

@@ -1,0 +1,505 @@
+//! What a member of the quorum keeps on its disk: who it is, its founding, its vote, and Raft's entries.
+//!
+//! All of it is notes, appended to the two mirrors of a [`MetadataLog`]: an entry of an index that there is already stands for a cut
+//! there. So nothing is written over, and a vote is as safe from damage as an entry. The invariant: every prefix of the notes is a
+//! state that Raft may start from. When the entries have grown a snapshot takes their place, in new files. Those
+//! behind it are all in memory.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+
+use super::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog};
+use crate::io::Io;
+use crate::io::fault::despite_lacks;
+use crate::link::field::{Encoder, Field, variants};
+use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::protocol::Uuid;
+use crate::quorum::founding::{Founding, Identity};
+use crate::quorum::message::SnapshotPart;
+use crate::quorum::snapshot_batches;
+
+/// The most that an entry holds, in bytes.
+pub(in crate::quorum) const ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
+
+/// The term of every batch of notes. Those of a broker that is alone have 0, and hold records.
+const NOTES: i32 = 1;
+/// The newest entries before a snapshot stay in memory, for who is only a little behind: this part of what makes one due.
+const PART_KEPT: u64 = 4;
+/// Between two tries to write a snapshot that there is no doing without.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Whether these are of a node of a cluster.
+pub(in crate::quorum) fn are_notes(batches: &[Batch]) -> bool {
+    batches.first().is_some_and(|first| first.term == NOTES)
+}
+
+/// The records of a metadata log of either kind that are known to be committed, each run of them with its index and term.
+///
+/// # Errors
+/// If a newer version has written it.
+pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u64), Bytes)>> {
+    if !are_notes(&batches) {
+        return Ok(batches.into_iter().map(|batch| ((batch.index as u64, 0), batch.payload)).collect());
+    }
+    let Kept { base, snapshot, entries, hard_state, .. } = Kept::of(batches)?;
+    let entries = entries.into_iter().take_while(|entry| entry.index <= hard_state.commit);
+    let entries = entries.map(|entry| ((entry.index, entry.term), entry.data));
+    Ok(snapshot.into_iter().map(|records| (base, records)).chain(entries).collect())
+}
+
+/// One thing that is kept.
+#[derive(Debug, Clone, PartialEq)]
+pub(in crate::quorum) enum Note {
+    /// The first of all (rule F0 of the model `founding`).
+    Identity(Identity),
+    Founding(Founding),
+    /// A process has the directory.
+    Started(Uuid),
+    /// The metadata has its registration: those before it are of no interest any more.
+    Registered(Uuid),
+    /// Term, vote, and an index that is committed and among the notes before.
+    Vote(u64, u64, u64),
+    Entry(Entry),
+    /// The entries up to that index, of that term, are gone; the records of their image follow.
+    Snapshot(u64, u64),
+    Records(Bytes),
+    /// One for each time that an operator has had a voter go on alone; the founding is the last one's.
+    ClusterEpochs(Vec<u32>),
+    /// The founding can never have a majority (F6).
+    Doomed,
+    /// By their ids in Raft: the last committed entry that other voters have said to have on stable storage.
+    Others(BTreeMap<u64, u64>),
+    /// Records of the image at that offset, which it has had before its disk was marked as restored. Only an operator's rescue reads
+    /// them; the next snapshot leaves them out.
+    SetAside(u64, Bytes),
+}
+variants!(Note {
+    1 => Identity(identity),
+    2 => Founding(founding),
+    3 => Started(incarnation),
+    4 => Registered(incarnation),
+    5 => Vote(term, vote, commit),
+    6 => Entry(entry),
+    7 => Snapshot(index, term),
+    8 => Records(records),
+    9 => ClusterEpochs(epochs),
+    10 => Doomed,
+    11 => Others(stored),
+    12 => SetAside(offset, records),
+});
+
+impl Field for Entry {
+    fn put(&self, out: &mut Encoder) {
+        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "voters follow the image");
+        ((self.term, self.index), self.data.clone()).put(out);
+    }
+
+    fn get(bytes: &mut Bytes) -> Option<Entry> {
+        let ((term, index), data) = Field::get(bytes)?;
+        Some(Entry { term, index, data, ..Entry::default() })
+    }
+}
+
+/// What the notes say together. All of it is durable.
+#[derive(Debug, Default)]
+pub(in crate::quorum) struct Kept {
+    pub identity: Option<Identity>,
+    pub founding: Option<Founding>,
+    pub cluster_epochs: Vec<u32>,
+    pub is_doomed: bool,
+    /// See [`Note::Others`].
+    pub others: BTreeMap<u64, u64>,
+    /// The last process that is known to be registered, and all since.
+    pub incarnations: Vec<Uuid>,
+    hard_state: HardState,
+    /// Index and term of the entry before the first.
+    base: (u64, u64),
+    entries: Vec<Entry>,
+    /// The records of the snapshot, until they are taken.
+    snapshot: Vec<Bytes>,
+    /// See [`Note::SetAside`]; likewise.
+    set_aside: (u64, Vec<Bytes>),
+    /// What its records take, and the entries since, in bytes.
+    snapshot_bytes: u64,
+    grown_bytes: u64,
+}
+
+impl Kept {
+    fn of(batches: Vec<Batch>) -> io::Result<Kept> {
+        let mut kept = Kept::default();
+        for mut batch in batches {
+            let read = (0..batch.count).try_for_each(|_| kept.add(Note::get(&mut batch.payload)?));
+            if read.is_none() || !batch.payload.is_empty() {
+                let why = "the metadata log holds what this version of Corelog does not know";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+        }
+        Ok(kept)
+    }
+
+    pub(in crate::quorum) fn cluster_epoch(&self) -> u32 {
+        self.cluster_epochs.last().copied().unwrap_or(0)
+    }
+
+    /// Who it is.
+    fn head(&self) -> Vec<Note> {
+        let mut notes: Vec<Note> = self.identity.iter().cloned().map(Note::Identity).collect();
+        notes.extend(self.founding.iter().cloned().map(Note::Founding));
+        notes.push(Note::ClusterEpochs(self.cluster_epochs.clone()));
+        notes.extend(self.incarnations.iter().copied().map(Note::Started));
+        notes
+    }
+
+    pub(in crate::quorum) fn last_index(&self) -> u64 {
+        self.base.0 + self.entries.len() as u64
+    }
+
+    /// `None` if no member writes that after what it has.
+    fn add(&mut self, note: Note) -> Option<()> {
+        match note {
+            Note::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
+            Note::Founding(founding) => self.founding.replace(founding).is_none().then_some(())?,
+            Note::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
+            Note::Doomed => self.is_doomed = true,
+            Note::Others(stored) => self.others = stored,
+            Note::SetAside(offset, records) => {
+                self.set_aside.0 = offset;
+                self.set_aside.1.push(records);
+            }
+            Note::Started(incarnation) => self.incarnations.push(incarnation),
+            Note::Registered(incarnation) => self.incarnations = vec![incarnation],
+            Note::Vote(term, vote, commit) => {
+                (term >= self.hard_state.term && commit <= self.last_index()).then_some(())?;
+                let commit = commit.max(self.hard_state.commit);
+                self.hard_state = HardState { term, vote, commit, ..HardState::default() };
+            }
+            Note::Entry(entry) => {
+                let may_stand = self.hard_state.commit + 1..=self.last_index() + 1;
+                (may_stand.contains(&entry.index) && entry.term <= self.hard_state.term).then_some(())?;
+                self.entries.truncate((entry.index - self.base.0 - 1) as usize);
+                self.grown_bytes += bytes_of(&entry);
+                self.entries.push(entry);
+            }
+            Note::Snapshot(index, term) => {
+                (self.last_index() == 0).then_some(())?;
+                (self.base, self.hard_state.commit) = ((index, term), index);
+            }
+            Note::Records(records) => {
+                self.snapshot_bytes += records.len() as u64;
+                self.snapshot.push(records);
+            }
+        }
+        Some(())
+    }
+}
+
+fn apply(image: &mut MetadataImage, records: Bytes) -> io::Result<()> {
+    let records = MetadataRecord::decode_all(records).map_err(io::Error::other)?;
+    records.iter().try_for_each(|record| image.apply(record)).map_err(io::Error::other)
+}
+
+fn image_of(offset: u64, mut records: impl Iterator<Item = Bytes>) -> io::Result<Option<MetadataImage>> {
+    let mut image = MetadataImage::default();
+    image.offset = offset as i64;
+    records.try_for_each(|records| apply(&mut image, records))?;
+    Ok((offset > 0).then_some(image))
+}
+
+fn bytes_of(entry: &Entry) -> u64 {
+    (size_of::<Entry>() + entry.data.len()) as u64
+}
+
+/// Notes in as few batches as they fit in, each with their count.
+fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
+    let mut batches: Vec<(u32, Vec<u8>)> = Vec::new();
+    for note in notes {
+        let mut bytes = Encoder::default();
+        note.put(&mut bytes);
+        let bytes = bytes.finish().concat();
+        match batches.last_mut().filter(|(_, payload)| payload.len() + bytes.len() <= MAX_BATCH_BYTES) {
+            Some((count, payload)) => {
+                payload.extend(bytes);
+                *count += 1;
+            }
+            None => batches.push((1, bytes)),
+        }
+    }
+    batches.into_iter().map(|(count, payload)| (count, payload.into())).collect()
+}
+
+/// A directory's id in Raft: so a new disk is a new peer, whatever its node's id is.
+pub(in crate::quorum) fn quorum_id(directory_id: Uuid) -> u64 {
+    u64::from_be_bytes(*directory_id.0.first_chunk().expect("it has 16 bytes")).max(1)
+}
+
+/// See the module.
+pub(in crate::quorum) struct RaftLog {
+    io: Io,
+    files: MetadataLog,
+    kept: Kept,
+}
+
+impl RaftLog {
+    /// Opens the one in `directory`, which is made if it is absent. If it is that of a broker that was alone, this holds nothing, and
+    /// comes with that one's image for [`RaftLog::begin_with`].
+    ///
+    /// # Errors
+    /// A sentence for the operator.
+    pub(in crate::quorum) async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Option<MetadataImage>)> {
+        let (files, recovered) = MetadataLog::open(io, directory).await.map_err(io::Error::other)?;
+        recovered.repairs.iter().for_each(|repair| tracing::warn!("{repair}"));
+        if are_notes(&recovered.batches) || recovered.batches.is_empty() {
+            return Ok((RaftLog { io: io.clone(), files, kept: Kept::of(recovered.batches)? }, None));
+        }
+        let mut image = MetadataImage::default();
+        image.offset = recovered.last_index.max(1);
+        recovered.batches.into_iter().try_for_each(|batch| apply(&mut image, batch.payload))?;
+        Ok((RaftLog { io: io.clone(), files, kept: Kept::default() }, Some(image)))
+    }
+
+    /// Takes the place of the log of a broker that was alone.
+    pub(in crate::quorum) async fn begin_with(
+        &mut self,
+        identity: Identity,
+        founding: Founding,
+        image: &MetadataImage,
+    ) -> io::Result<()> {
+        self.kept.incarnations = image.incarnation(identity.node_id).into_iter().collect();
+        (self.kept.identity, self.kept.founding) = (Some(identity), Some(founding));
+        self.kept = self.write_anew(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
+        Ok(())
+    }
+
+    /// These take the place of all that it has.
+    pub(in crate::quorum) async fn begin_anew(&mut self, notes: Vec<Note>) -> io::Result<()> {
+        self.kept = self.replace_files(notes).await?;
+        Ok(())
+    }
+
+    /// It gives up its vote and its entries for the cluster that has gone on without it.
+    pub(in crate::quorum) async fn give_way(&mut self, founding: Founding, cluster_epochs: Vec<u32>) -> io::Result<()> {
+        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        self.begin_anew(self.kept.head()).await
+    }
+
+    /// It gives up its entries, and is another disk from now on: that has no vote, and its broker no seat. `image` is set aside.
+    pub(in crate::quorum) async fn become_other(
+        &mut self,
+        directory_id: Uuid,
+        image: Option<&MetadataImage>,
+    ) -> io::Result<()> {
+        self.kept.identity.as_mut().expect("a voter has one").directory_id = directory_id;
+        let mut notes = self.kept.head();
+        if let Some(image) = image {
+            let set_aside = |(_, records)| Note::SetAside(image.offset as u64, records);
+            notes.extend(snapshot_batches(image).into_iter().map(set_aside));
+        }
+        self.begin_anew(notes).await
+    }
+
+    /// It begins that cluster, with `image`, so many terms later.
+    pub(in crate::quorum) async fn go_on_alone(
+        &mut self,
+        founding: Founding,
+        cluster_epochs: Vec<u32>,
+        image: &MetadataImage,
+        terms: u64,
+    ) -> io::Result<()> {
+        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        // They give up their entries when they hear of it.
+        self.kept.others.clear();
+        let term = self.kept.hard_state.term + terms;
+        self.kept = self.write_anew(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
+        Ok(())
+    }
+
+    /// What the snapshot that a start has found makes, with all entries; `None` if it has no entry.
+    pub(in crate::quorum) fn take_last_image(&mut self) -> io::Result<Option<MetadataImage>> {
+        let snapshot = std::mem::take(&mut self.kept.snapshot);
+        let entries = self.kept.entries.iter().map(|entry| entry.data.clone());
+        image_of(self.kept.last_index(), snapshot.into_iter().chain(entries))
+    }
+
+    /// What was set aside, if anything.
+    pub(in crate::quorum) fn take_image_set_aside(&mut self) -> io::Result<Option<MetadataImage>> {
+        let (offset, records) = std::mem::take(&mut self.kept.set_aside);
+        image_of(offset, records.into_iter())
+    }
+
+    /// The snapshot that a start has found.
+    pub(in crate::quorum) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
+        self.kept.set_aside = Default::default();
+        let ((index, term), count) = (self.kept.base, self.kept.snapshot.len() as u32);
+        let part = move |(number, records)| SnapshotPart { index, term, number, count, records };
+        (0..).zip(std::mem::take(&mut self.kept.snapshot)).map(part)
+    }
+
+    /// The index of the entry before the first that it has.
+    pub(in crate::quorum) fn base_index(&self) -> u64 {
+        self.kept.base.0
+    }
+
+    /// The first of these, and as many more as have `most_bytes` with it.
+    pub(in crate::quorum) fn entries_within(&self, indexes: Range<u64>, most_bytes: u64) -> Vec<Entry> {
+        let (place, mut bytes) = (|index| (index - self.base_index() - 1) as usize, 0);
+        let fits = |entry: &&Entry| {
+            bytes += bytes_of(entry);
+            entry.index == indexes.start || bytes <= most_bytes
+        };
+        self.kept.entries[place(indexes.start)..place(indexes.end)].iter().take_while(fits).cloned().collect()
+    }
+
+    /// Whether a snapshot is worth it: after `bytes` of entries, and twice what it takes itself.
+    pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
+        self.kept.grown_bytes > bytes + 2 * self.kept.snapshot_bytes
+    }
+
+    /// Has `image`, whose last entry it has and is of that term, stand for the entries up to there. What cannot be now is tried again
+    /// when it has grown by `bytes` once more.
+    pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
+        let covered = (image.offset as u64 - self.base_index()) as usize;
+        let (state, later) = (self.kept.hard_state.clone(), self.kept.entries[covered..].to_vec());
+        self.kept.grown_bytes = 0;
+        match self.write_anew(&state, image, term, &later).await {
+            Ok(kept) => self.kept.snapshot_bytes = kept.snapshot_bytes,
+            Err(error) if self.files.has_failed() => return Err(error),
+            Err(error) => {
+                tracing::warn!("the metadata log could not be compacted: {error}");
+                return Ok(());
+            }
+        }
+        let mut sum = 0;
+        let is_too_much = |entry: &Entry| {
+            sum += bytes_of(entry);
+            sum > bytes / PART_KEPT
+        };
+        if let Some(last_gone) = self.kept.entries[..covered].iter().rposition(is_too_much) {
+            let last = self.kept.entries.drain(..=last_gone).next_back().expect("it was found");
+            self.kept.base = (last.index, last.term);
+        }
+        Ok(())
+    }
+
+    /// Has `image`, whose last entry is of that term, stand for all that it has.
+    pub(in crate::quorum) async fn restore(
+        &mut self,
+        state: &HardState,
+        image: &MetadataImage,
+        term: u64,
+    ) -> io::Result<()> {
+        loop {
+            match self.write_anew(state, image, term, &[]).await {
+                Ok(kept) => {
+                    self.kept = Kept { snapshot: Vec::new(), ..kept };
+                    return Ok(());
+                }
+                Err(error) if self.files.has_failed() => return Err(error),
+                Err(error) => tracing::warn!("this voter cannot write its log, and tries again: {error}"),
+            }
+            self.io.sleep(SNAPSHOT_PAUSE).await;
+        }
+    }
+
+    /// A crash leaves the old files or the new ones. Gives what these say.
+    async fn write_anew(
+        &mut self,
+        state: &HardState,
+        image: &MetadataImage,
+        term: u64,
+        later: &[Entry],
+    ) -> io::Result<Kept> {
+        let (mut notes, index) = (self.kept.head(), image.offset as u64);
+        notes.push(Note::Others(self.kept.others.clone()));
+        notes.push(Note::Snapshot(index, term));
+        notes.extend(snapshot_batches(image).into_iter().map(|(_, records)| Note::Records(records)));
+        notes.push(Note::Vote(state.term, state.vote, index));
+        notes.extend(later.iter().cloned().map(Note::Entry));
+        self.replace_files(notes).await
+    }
+
+    async fn replace_files(&mut self, notes: Vec<Note>) -> io::Result<Kept> {
+        self.files.compact(NOTES, batches_of(&notes)).await.map_err(io::Error::other)?;
+        let mut kept = Kept::default();
+        notes.into_iter().for_each(|note| kept.add(note).expect("a start takes what is written"));
+        Ok(kept)
+    }
+
+    /// What it holds.
+    pub(in crate::quorum) fn kept(&self) -> &Kept {
+        &self.kept
+    }
+
+    /// Makes the notes durable, in their order. A lack is waited out.
+    ///
+    /// # Errors
+    /// The disk has failed: only a restart can tell what is on it.
+    pub(in crate::quorum) async fn keep(&mut self, notes: Vec<Note>) -> io::Result<()> {
+        for (count, payload) in batches_of(&notes) {
+            let append = async || self.files.append(NOTES, count, payload.clone()).await;
+            despite_lacks(&self.io, "this node, which cannot write its metadata log,", append).await?;
+        }
+        notes.into_iter().for_each(|note| self.kept.add(note).expect("a start takes what is written"));
+        Ok(())
+    }
+
+    /// What Raft wants to have kept. The vote comes first, so that no entry is ever of a later term than it.
+    pub(in crate::quorum) async fn keep_of_raft(&mut self, state: &HardState, entries: &[Entry]) -> io::Result<()> {
+        let unchanged = entries.first().map_or(self.kept.last_index(), |first| first.index - 1);
+        let mut notes = vec![Note::Vote(state.term, state.vote, state.commit.min(unchanged))];
+        notes.extend(entries.iter().cloned().map(Note::Entry));
+        // Who has a change of voters knows after a start too that the one before it is committed.
+        notes.extend((state.commit > unchanged).then_some(Note::Vote(state.term, state.vote, state.commit)));
+        self.keep(notes).await
+    }
+}
+
+impl Storage for RaftLog {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        let founding = self.kept.founding.as_ref().expect("F4: Raft starts from a founding");
+        let voters = founding.voters.values().copied().map(quorum_id).collect();
+        Ok(RaftState::new(self.kept.hard_state.clone(), ConfState { voters, ..ConfState::default() }))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        most: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        match low > self.base_index() {
+            true => Ok(self.entries_within(low..high, most.into().unwrap_or(u64::MAX))),
+            false => Err(raft::Error::Store(StorageError::Compacted)),
+        }
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        let term = match index.checked_sub(self.base_index()).ok_or(raft::Error::Store(StorageError::Compacted))? {
+            0 => Some(self.kept.base.1),
+            after => self.kept.entries.get(after as usize - 1).map(|entry| entry.term),
+        };
+        term.ok_or(raft::Error::Store(StorageError::Unavailable))
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.base_index() + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.kept.last_index())
+    }
+
+    /// It only says how far a voter's image has to be: the records go beside Raft.
+    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
+        let mut snapshot = Snapshot::default();
+        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.kept.base;
+        Ok(snapshot)
+    }
+}

@@ -181,6 +181,57 @@ fn log_folders_import_only_from_lower_folders() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
+/// True if `code` contains `name` as a whole identifier.
+fn has_identifier(code: &str, name: &str) -> bool {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == name)
+}
+
+/// The number of methods of the type `name` in each engine module that has any. Trait implementations count too.
+fn methods_by_module(name: &str) -> BTreeMap<String, usize> {
+    let mut counts = BTreeMap::new();
+    for (module, code) in modules("engine/src") {
+        for (at, _) in code.match_indices("\nimpl") {
+            let block = &code[at..at + end_of_item(&code[at..])];
+            let Some((header, body)) = block.split_once('{') else { continue };
+            if header.trim_end().rsplit([' ', ':']).next() == Some(name) {
+                *counts.entry(module.join("::")).or_default() += body.matches(" fn ").count();
+            }
+        }
+    }
+    counts
+}
+
+#[test]
+fn shard_and_its_context_stay_small() {
+    for (name, max_files, max_methods) in [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5)] {
+        let counts = methods_by_module(name);
+        let (files, methods) = (counts.len(), counts.values().sum::<usize>());
+        assert!(methods > 0, "found no methods of {name}; update this test if the type was renamed");
+        assert!(
+            files <= max_files && methods <= max_methods,
+            "{name} has {methods} methods in {files} files, but the limit is {max_methods} in {max_files}; \
+             move code into a service: {counts:#?}"
+        );
+    }
+}
+
+/// Below `shard/`, only a module that implements `Shard` may name the type, and no service's module may implement it.
+#[test]
+fn services_do_not_take_a_shard() {
+    let implementers = methods_by_module("Shard");
+    let mut wrong = Vec::new();
+    for (module, code) in modules("engine/src/shard") {
+        let Some(folder) = module.first() else { continue };
+        let path = format!("shard::{}", module.join("::"));
+        let is_allowed =
+            ["apply", "produce", "replicas"].contains(&folder.as_str()) && implementers.contains_key(&path);
+        if !is_allowed && has_identifier(&code, "Shard") {
+            wrong.push(path);
+        }
+    }
+    assert!(wrong.is_empty(), "these modules name `Shard`; pass a lower service or an upcall instead: {wrong:?}");
+}
+
 #[test]
 fn no_modules_of_the_server_form_a_circle() {
     let modules = modules("server/src");

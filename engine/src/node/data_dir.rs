@@ -8,7 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::shard::removal::remove_dir_with_files;
+use crate::shard::storage::removal::remove_dir_with_files;
 
 use super::strays::looks_like_partition;
 use super::{NodeConfig, StartError, identity};

@@ -2,8 +2,8 @@
 
 use crate::metadata::NewImage;
 use crate::quorum::Quorum;
-use crate::shard::housekeeping::LOOK_INTERVAL;
 use crate::shard::message::Request;
+use crate::shard::storage::housekeeping::LOOK_INTERVAL;
 
 use super::core::{Core, Message};
 

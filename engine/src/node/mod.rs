@@ -22,7 +22,7 @@ mod takeover;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, Message, Waiting, WeakCore};
-pub use crate::shard::disk_bound::MaxDisk;
+pub use crate::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
 use std::io;

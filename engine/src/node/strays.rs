@@ -18,9 +18,9 @@ use crate::log::recovery::{Piece, Recovered, RecoveredLog};
 use crate::log::segment::{Segment, SegmentName};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::Uuid;
-use crate::shard::data_dirs::Found;
 use crate::shard::message::owner;
-use crate::shard::removal::{DOOMED, finish, remove_partition_dir};
+use crate::shard::storage::data_dirs::Found;
+use crate::shard::storage::removal::{DOOMED, finish, remove_partition_dir};
 
 /// Whose a directory is.
 enum Owner {

@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::shard::data_dirs::DataDirs;
 use crate::shard::replicas::Cluster;
+use crate::shard::storage::data_dirs::DataDirs;
 use crate::shard::{Shard, ShardStart};
 
 use super::StartError;
@@ -93,10 +93,10 @@ impl Core {
         match old {
             Some(old) => self.give_up_old_files(old, &shard).await.map_err(StartError::io(old.dir.display()))?,
             None => {
-                shard.keep_reserve().await;
+                shard.health.keep_reserve().await;
             }
         }
-        shard.keep_files_for_start().await;
+        shard.health.keep_files_for_start().await;
         Ok(())
     }
 
@@ -203,17 +203,17 @@ impl Core {
         }
         // Producers in the journal are newer than those of any checkpoint.
         for (id, pieces) in found {
-            shard.adopt(id, pieces).await?;
+            shard.adopter.adopt(id, pieces).await?;
         }
         let is_lost = |id: PartitionId| start.is_unproved || start.places.begun_anew.contains(&id);
         shard.apply_new(&start.image, |id| is_lost(id) && !config.accept_loss);
         shard.count_partitions();
-        shard.go_on_moving(start.places.moves).await;
+        shard.moves.go_on_moving(start.places.moves).await;
         journal.idle_or(&self.0.failure).await;
         if self.0.failure.is_set() {
             return Err(io::Error::other("the disk failed while the logs were taken over"));
         }
-        shard.write_checkpoint(replay_from).await?;
+        shard.house.write_checkpoint(replay_from).await?;
         journal.keep_to_bound();
         *self.0.shard.borrow_mut() = Some(shard);
         Ok(())
@@ -222,19 +222,19 @@ impl Core {
     /// The files of earlier starts hold nothing that is needed now.
     async fn give_up_old_files(&self, old: &RecoveredJournal, shard: &Rc<Shard>) -> io::Result<()> {
         let io = &self.0.io;
-        checkpoint::remove_others(io, &old.dir, Some(shard.checkpoint_generation())).await?;
+        checkpoint::remove_others(io, &old.dir, Some(shard.house.checkpoint_generation())).await?;
         // On a full disk a core has no more of them than it had before: what is beyond that is another's room for the next start.
-        let most = match shard.lacks_room_for_starts().await? {
-            true => old.needed.len().saturating_sub(shard.journal_files_made()),
+        let most = match shard.health.lacks_room_for_starts().await? {
+            true => old.needed.len().saturating_sub(shard.adopter.journal_files_made()),
             false => JOURNAL_FILES,
         };
         let mut files = open_reusable(io, &old.dir, &old.needed, self.0.config.journal_file_bytes(), most).await?;
-        while !shard.keep_reserve().await
+        while !shard.health.keep_reserve().await
             && let Some((path, _)) = files.pop()
         {
             io.remove_file(&path).await?;
         }
-        shard.take_free_files(files.into_iter().map(|(_, file)| file).collect());
+        shard.adopter.take_free_files(files.into_iter().map(|(_, file)| file).collect());
         Ok(())
     }
 }

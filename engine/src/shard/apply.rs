@@ -7,22 +7,22 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::Shard;
+use super::message::{self, Reply};
+use super::partition::Partition;
+use super::reply::ReplyTo;
+use super::storage::data_dirs::Home;
 use crate::io::Pace;
 use crate::io::local::Bell;
 use crate::limits::PARTITION_BYTES;
+use crate::log::partition::SharedLog;
 use crate::log::partition::directory::other_name;
 use crate::log::recovery::log_checkpoint::LogRecord;
 use crate::log::{Log, PartitionId};
 use crate::metadata::configs::in_force::{TopicConfig, TopicConfigs};
 use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
-use crate::protocol::Uuid;
-
-use super::Shard;
-use super::data_dirs::Home;
-use super::message::{self, Reply};
-use super::partition::Partition;
-use super::reply::ReplyTo;
+use crate::protocol::{ErrorCode, Uuid};
 
 /// Images that are to be applied, in their order.
 #[derive(Default)]
@@ -50,15 +50,15 @@ impl Shard {
             match self.apply(&image, &delta).await {
                 Ok(()) => {
                     self.count_partitions();
-                    self.open_coordinators(&image, &delta);
+                    self.coordinators.open_coordinators(&image, &delta);
                 }
-                Err(error) => self.failure.set(format!("a change of topics failed on disk: {error}")),
+                Err(error) => self.context.failure.set(format!("a change of topics failed on disk: {error}")),
             }
             // Meanwhile somebody may have made one by the image before.
             if self.cluster.is_some() && delta.has_brokers {
                 self.retarget_links(&image);
             }
-            *self.image.borrow_mut() = image;
+            *self.context.image.borrow_mut() = image;
             self.applies.is_busy.set(false);
             self.applies.bell.ring();
             reply.send(Reply::Apply);
@@ -67,20 +67,20 @@ impl Shard {
 
     /// Makes the shard's partitions those of the image: removed ones first, for a name may be used again. What the delta does
     /// not name is what it was.
-    pub(super) async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
+    async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
         let gone: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
         if !gone.is_empty() {
             self.remove_topics(&gone).await?;
         }
-        self.names_are_free(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
-        let configs = TopicConfigs::new(image.broker_values(&self.settings));
-        let before = self.image();
+        self.removal.names_are_free(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
+        let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
+        let before = self.context.image();
         // Whether a lone broker has registered changes nothing for its partitions.
         let has_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
         if has_all_roles {
             self.retarget_links(image);
         }
-        match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.settings)) {
+        match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.context.settings)) {
             true => self.apply_topics(image, image.topics.values(), &configs).await,
             false => {
                 self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
@@ -98,13 +98,13 @@ impl Shard {
         topics: impl Iterator<Item = &Arc<Topic>>,
         configs: &TopicConfigs<'_>,
     ) {
-        let pace = Pace::new(&self.io);
+        let pace = Pace::new(&self.context.io);
         for topic in topics {
             let config = configs.of(&topic.configs);
             for partition in 0..topic.partitions.len() as i32 {
                 pace.spend(1).await;
                 let id = PartitionId { topic_id: topic.id, partition };
-                if message::owner(id, self.shards) == self.number {
+                if message::owner(id, self.context.shards) == self.context.number {
                     self.apply_partition(topic, &config, id);
                     self.take_role(image, id);
                 }
@@ -114,11 +114,11 @@ impl Shard {
 
     /// Tells the accounts how many there are. The controller has seen to it that there is memory for them.
     pub(crate) fn count_partitions(&self) {
-        self.held_by_partitions.borrow_mut().hold(self.partitions.borrow().len() * PARTITION_BYTES);
+        self.held_by_partitions.borrow_mut().hold(self.context.partitions.borrow().len() * PARTITION_BYTES);
     }
 
-    pub(super) fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
-        if let Some(partition) = self.partitions.borrow_mut().get_mut(&id) {
+    fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
+        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id) {
             partition.apply(config);
             return self.lead_if_alone(partition, topic, id);
         }
@@ -140,7 +140,8 @@ impl Shard {
     /// Where a partition's files are, or will be unless that place is taken.
     pub(crate) fn place_of(&self, topic: &Topic, id: PartitionId) -> (Home, PathBuf) {
         let found = self.found.borrow_mut().remove(&id);
-        let home = found.map_or_else(|| self.data_dirs.roomiest(), |found| self.data_dirs.home(found.data_dir));
+        let home =
+            found.map_or_else(|| self.store.data_dirs.roomiest(), |found| self.store.data_dirs.home(found.data_dir));
         let name = match found.is_some_and(|found| found.is_other) {
             true => other_name(id),
             false => format!("{}-{}", topic.name, id.partition),
@@ -152,11 +153,58 @@ impl Shard {
     /// Adds a partition whose log recovery has brought back.
     pub(crate) fn add(&self, topic: &Topic, config: &TopicConfig, mut log: Log, home: Home) {
         let id = log.id;
-        log.count_undrained_in(&self.tails.undrained);
-        log.count_producers_in(&self.producers);
+        log.count_undrained_in(self.store.tails.undrained_total());
+        log.count_producers_in(&self.store.producers);
         let mut partition = Partition::new(log, home, topic, config);
         self.lead_if_alone(&mut partition, topic, id);
-        self.watched.add(&partition.log);
-        self.partitions.borrow_mut().insert(id, partition);
+        self.store.watched.add(&partition.log);
+        self.context.partitions.borrow_mut().insert(id, partition);
+    }
+
+    /// Makes the partitions of the image that no journal knew. Where `has_lost` some of its records, or may have, a partition
+    /// takes no produce until an operator accepts the loss.
+    pub(crate) fn apply_new(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
+        let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
+        for topic in image.topics.values() {
+            let config = configs.of(&topic.configs);
+            for partition in 0..topic.partitions.len() as i32 {
+                let id = PartitionId { topic_id: topic.id, partition };
+                let is_known = self.context.partitions.borrow().contains_key(&id);
+                if is_known || !self.holds(topic, id) {
+                    continue;
+                }
+                self.apply_partition(topic, &config, id);
+                if has_lost(id) {
+                    tracing::error!(partition = %id, "its records may be among those that are lost: no produce until the loss is accepted");
+                    self.adopter.with_log(id, Log::suspend);
+                }
+            }
+        }
+    }
+
+    /// Gives up the partitions of these topics. Their names are free when this returns, in a cluster by [`super::Removal::names_are_free`].
+    async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
+        let of_topic = |topic_id: &Uuid| {
+            let id = |partition| PartitionId { topic_id: *topic_id, partition };
+            self.context.partitions.borrow().range(id(0)..=id(i32::MAX)).map(|(id, _)| *id).collect::<Vec<_>>()
+        };
+        let gone: Vec<PartitionId> = topics.iter().flat_map(of_topic).collect();
+        let logs: Vec<(PartitionId, SharedLog)> = gone.into_iter().filter_map(|id| self.take_away(id)).collect();
+        self.store.started.ring();
+        let max_wait = self.cluster.as_ref().map(|cluster| cluster.patience.retry);
+        self.removal.remove_logs(topics, logs, max_wait).await
+    }
+
+    /// Nobody finds the partition any more, and who waits for it is told.
+    fn take_away(&self, id: PartitionId) -> Option<(PartitionId, SharedLog)> {
+        let mut partition = self.context.partitions.borrow_mut().remove(&id)?;
+        partition.close(ErrorCode::UnknownTopicOrPartition);
+        self.stats.count_gone(id);
+        self.coordinators.close(id);
+        self.shares.close(id);
+        let log = partition.log.clone();
+        log.borrow_mut().mark_deleted();
+        self.store.watched.count(&mut log.borrow_mut());
+        Some((id, log))
     }
 }

@@ -10,6 +10,7 @@
 
 mod admission;
 mod loading;
+pub(super) mod markers;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,10 +18,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Shard;
+use super::context::ShardContext;
+use super::fetch::Fetcher;
+use super::maintenance::delete_records::RecordDeleter;
 use super::message::{Guard, PartitionId, Reply};
 use super::partition::Partition;
 use super::reply::ReplyTo;
+use super::storage::disk_errors::DiskHealth;
+use super::storage::housekeeping::House;
+use super::upcalls::{ReplicaEvents, Upcall};
 use crate::accounts::{Accounts, Class as Memory, Reservation};
 use crate::coordinator::group::config::GroupConfig;
 use crate::coordinator::share_state::ShareConfig;
@@ -56,8 +62,13 @@ const PART_KEPT_FOR_KNOWN: usize = 16;
 const BATCH_OVERHEAD: usize = 128;
 
 /// The coordinators of one core.
-#[derive(Default)]
-pub(super) struct Coordinators {
+pub(crate) struct Coordinators {
+    context: Rc<ShardContext>,
+    health: Rc<DiskHealth>,
+    house: Rc<House>,
+    fetcher: Rc<Fetcher>,
+    deleter: Rc<RecordDeleter>,
+    replicas: Upcall<dyn ReplicaEvents>,
     seats: RefCell<BTreeMap<PartitionId, Seat>>,
     inputs: RefCell<VecDeque<Input>>,
     bell: Bell,
@@ -83,6 +94,8 @@ pub(super) struct Coordinators {
     copied: Cell<usize>,
     /// Deadlines wait until then, in milliseconds: without room they come to nothing, and after a pause there is news first.
     tick_at: Cell<u64>,
+    /// Growth of a coordinator's log after which its state is written anew, in bytes.
+    snapshot_after_bytes: u64,
 }
 
 /// A request for the machine over a partition.
@@ -148,6 +161,42 @@ impl Seat {
 }
 
 impl Coordinators {
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        health: &Rc<DiskHealth>,
+        house: &Rc<House>,
+        fetcher: &Rc<Fetcher>,
+        deleter: &Rc<RecordDeleter>,
+        replicas: &Upcall<dyn ReplicaEvents>,
+        snapshot_after_bytes: u64,
+    ) -> Coordinators {
+        Coordinators {
+            context: context.clone(),
+            health: health.clone(),
+            house: house.clone(),
+            fetcher: fetcher.clone(),
+            deleter: deleter.clone(),
+            replicas: replicas.clone(),
+            seats: RefCell::default(),
+            inputs: RefCell::default(),
+            bell: Bell::default(),
+            look_ups: LookUps::default(),
+            without_room: Aside::default(),
+            topics: RefCell::default(),
+            follows: Cell::default(),
+            markers: RefCell::default(),
+            markers_bell: Bell::default(),
+            sending: RefCell::default(),
+            last_ticket: Cell::default(),
+            last_load: Cell::default(),
+            is_starved: Cell::default(),
+            looks_at: Cell::default(),
+            copied: Cell::default(),
+            tick_at: Cell::default(),
+            snapshot_after_bytes,
+        }
+    }
+
     /// Takes a request for the machine over that partition.
     pub(super) fn request(
         &self,
@@ -258,7 +307,7 @@ impl Coordinators {
 
     /// Whether a machine over the partition has decided what is not in the log yet. Whoever appends to such a
     /// partition directly (a marker) must wait until this is false, and then append and tell
-    /// [`Shard::coordinator_sees_marker`] without an await between.
+    /// [`Coordinators::coordinator_sees_marker`] without an await between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
         self.seats.borrow().get(&id).is_some_and(|seat| seat.appending)
     }
@@ -280,9 +329,7 @@ impl Coordinators {
         };
         seats.iter().filter(|(_, seat)| is_due(seat)).map(|(id, _)| *id).collect()
     }
-}
 
-impl Coordinators {
     /// Takes the topics of an image; the names and ids of those that are gone, or `None` if nothing that matters has changed. It
     /// costs what has changed, but for the first time.
     fn see(&self, image: &MetadataImage, delta: &MetadataDelta) -> Option<Vec<(String, Uuid)>> {
@@ -337,37 +384,33 @@ fn class_of(kind: Kind) -> Memory {
     }
 }
 
-impl Shard {
+impl Coordinators {
     /// Takes a seat for each partition of an internal topic that this core leads, and tells the machines that
     /// there are they if topics have changed.
-    pub(super) fn open_coordinators(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) {
+    pub(super) fn open_coordinators(self: &Rc<Self>, image: &MetadataImage, delta: &MetadataDelta) {
         for kind in Kind::ALL {
             let Some(topic) = image.topic(kind.topic()) else { continue };
             for partition in 0..topic.partitions.len() as i32 {
                 let id = PartitionId { topic_id: topic.id, partition };
-                let is_new = !self.coordinators.seats.borrow().contains_key(&id);
-                if is_new && self.leads_in(id).is_some() {
-                    self.load_coordinator(id, kind, Seat::new(kind, &self.accounts));
+                let is_new = !self.seats.borrow().contains_key(&id);
+                if is_new && self.context.leads_in(id).is_some() {
+                    self.load_coordinator(id, kind, Seat::new(kind, &self.context.accounts));
                 }
             }
         }
         // Who has once begun to follow the topics misses none: there may be seats again.
-        if self.coordinators.seats.borrow().is_empty() && !self.coordinators.follows.get() {
+        if self.seats.borrow().is_empty() && !self.follows.get() {
             return;
         }
-        let Some(gone) = self.coordinators.see(image, delta).map(Arc::new) else { return };
-        for id in self.coordinators.seats.borrow().keys() {
-            self.coordinators.push(Input::TopicsChanged(*id, Some(gone.clone())));
+        let Some(gone) = self.see(image, delta).map(Arc::new) else { return };
+        for id in self.seats.borrow().keys() {
+            self.push(Input::TopicsChanged(*id, Some(gone.clone())));
         }
-    }
-
-    pub(super) fn leads_in(&self, id: PartitionId) -> Option<i32> {
-        self.partitions.borrow().get(&id)?.leads_in()
     }
 
     /// Whether the coordinator over the partition can record anything; or why it does not even answer.
     fn can_commit(&self, id: PartitionId) -> Result<bool, ErrorCode> {
-        let partitions = self.partitions.borrow();
+        let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id).filter(|partition| partition.serves()).ok_or(ErrorCode::NotCoordinator)?;
         let is_settled = partition.committed_end() == partition.log.borrow().log_end_offset();
         Some(partition.has_enough_replicas())
@@ -376,72 +419,72 @@ impl Shard {
     }
 
     /// Feeds the machines, for ever.
-    pub(super) async fn coordinate(self: &Rc<Shard>) {
+    pub(super) async fn coordinate(self: &Rc<Self>) {
         loop {
-            let seen = self.coordinators.bell.rings();
+            let seen = self.bell.rings();
             for _ in 0..INPUTS_AT_ONCE {
-                let Some(input) = self.coordinators.inputs.borrow_mut().pop_front() else { break };
+                let Some(input) = self.inputs.borrow_mut().pop_front() else { break };
                 self.take_input(input).await;
-                if self.coordinators.copied.get() >= COPIED_AT_ONCE {
+                if self.copied.get() >= COPIED_AT_ONCE {
                     break;
                 }
             }
-            self.coordinators.copied.set(0);
+            self.copied.set(0);
             self.tick_overdue().await;
-            if !self.coordinators.inputs.borrow().is_empty() {
-                self.io.yield_now().await;
+            if !self.inputs.borrow().is_empty() {
+                self.context.io.yield_now().await;
                 continue;
             }
-            let news = self.coordinators.bell.rung_since(seen);
-            match self.coordinators.next_deadline() {
+            let news = self.bell.rung_since(seen);
+            match self.next_deadline() {
                 Some(deadline) => {
-                    self.coordinators.looks_at.set(deadline.max(self.io.now().ms()));
+                    self.looks_at.set(deadline.max(self.context.io.now().ms()));
                     let at = Instant(deadline.saturating_mul(1_000_000));
-                    futures_lite::future::or(self.io.sleep_until(at), news).await;
+                    futures_lite::future::or(self.context.io.sleep_until(at), news).await;
                 }
                 None => {
-                    self.coordinators.looks_at.set(u64::MAX);
+                    self.looks_at.set(u64::MAX);
                     news.await;
                 }
             }
         }
     }
 
-    async fn tick_overdue(self: &Rc<Shard>) {
-        let now_ms = self.io.now().ms();
-        let expected_ms = self.coordinators.looks_at.replace(now_ms);
-        if now_ms < self.coordinators.tick_at.get() {
+    async fn tick_overdue(self: &Rc<Self>) {
+        let now_ms = self.context.io.now().ms();
+        let expected_ms = self.looks_at.replace(now_ms);
+        if now_ms < self.tick_at.get() {
             return;
         }
-        let overdue = self.coordinators.overdue(now_ms);
+        let overdue = self.overdue(now_ms);
         // Of a machine that was suspended, say, the members' heartbeats wait in the sockets: nobody is late who could not be heard.
         let still_ms = STOOD_STILL.as_millis() as u64;
         if !overdue.is_empty() && now_ms > expected_ms.saturating_add(still_ms) {
-            self.coordinators.tick_at.set(now_ms + still_ms);
+            self.tick_at.set(now_ms + still_ms);
             return;
         }
         for id in overdue {
             let has_room = self.has_coordinator_room();
             if !has_room {
                 // What is due and must be recorded is still due.
-                self.coordinators.tick_at.set(now_ms + ROOM_RETRY.as_millis() as u64);
-                self.house.bell.ring();
+                self.tick_at.set(now_ms + ROOM_RETRY.as_millis() as u64);
+                self.house.wake();
             }
-            if !self.takes_own_appends() {
-                self.note_hindered(id);
+            if !self.health.takes_own_appends() {
+                self.replicas.get().note_hindered(id);
             }
             self.decide(id, None, None, has_room, Machine::tick).await;
         }
     }
 
-    async fn take_input(self: &Rc<Shard>, input: Input) {
+    async fn take_input(self: &Rc<Self>, input: Input) {
         match input {
             Input::GiveUp(id, offset) => self.give_up(id, offset),
             Input::Request(asked) => {
                 let Some((asked, has_room)) = self.admit(asked) else { return };
                 let Asked { id, request, transaction, reply, .. } = asked;
-                let ticket = self.coordinators.last_ticket.get() + 1;
-                self.coordinators.last_ticket.set(ticket);
+                let ticket = self.last_ticket.get() + 1;
+                self.last_ticket.set(ticket);
                 if planted!(RoomBeforeDecision) && !has_room {
                     return refuse(Some((ticket, reply)), ErrorCode::CoordinatorNotAvailable);
                 }
@@ -450,7 +493,7 @@ impl Shard {
                 self.decide(id, Some((ticket, reply)), transaction, has_room, act).await;
             }
             // What a load finds may be of a topic that goes meanwhile.
-            Input::TopicsChanged(id, Some(gone)) if !gone.is_empty() && self.coordinators.is_loading(id) => {
+            Input::TopicsChanged(id, Some(gone)) if !gone.is_empty() && self.is_loading(id) => {
                 self.put_off(Input::TopicsChanged(id, Some(gone)));
             }
             input if !self.has_coordinator_room() => self.put_off(input),
@@ -462,28 +505,28 @@ impl Shard {
             Input::MarkersWritten(id, markers) => {
                 let act = |machine: &mut Machine, context: &mut Context<'_>| machine.markers_written(context, &markers);
                 self.decide(id, None, None, true, act).await;
-                self.coordinators.end_sending(id, &markers);
+                self.end_sending(id, &markers);
             }
         }
     }
 
     /// Takes the input again when the journal has room, or a load may be over.
-    fn put_off(self: &Rc<Shard>, input: Input) {
-        let shard = self.clone();
-        self.io.spawn(Class::Background, async move {
-            shard.house.bell.ring();
-            let until = shard.io.now() + ROOM_RETRY;
-            let is_there = shard.journal.has_room(COORDINATOR_BATCH_BYTES);
-            if is_there || !shard.wait_for_room(COORDINATOR_BATCH_BYTES, until).await {
-                shard.io.sleep_until(until).await;
+    fn put_off(self: &Rc<Self>, input: Input) {
+        let this = self.clone();
+        self.context.io.spawn(Class::Background, async move {
+            this.house.wake();
+            let until = this.context.io.now() + ROOM_RETRY;
+            let is_there = this.context.journal.has_room(COORDINATOR_BATCH_BYTES);
+            if is_there || !this.house.wait_for_room(COORDINATOR_BATCH_BYTES, until).await {
+                this.context.io.sleep_until(until).await;
             }
-            shard.coordinators.push(input);
+            this.push(input);
         });
     }
 
     /// Lets a machine decide, and appends what it has decided; without room it decides nothing that must be.
     async fn decide(
-        self: &Rc<Shard>,
+        self: &Rc<Self>,
         id: PartitionId,
         asked: Option<(Ticket, ReplyTo)>,
         transaction: Option<InTransaction>,
@@ -499,9 +542,9 @@ impl Shard {
             None => has_room,
         };
         // A member's session begins with its request.
-        let now_ms = if asked.is_some() { self.io.now().next_ms() } else { self.io.now().ms() };
+        let now_ms = if asked.is_some() { self.context.io.now().next_ms() } else { self.context.io.now().ms() };
         let step = {
-            let mut seats = self.coordinators.seats.borrow_mut();
+            let mut seats = self.seats.borrow_mut();
             let Some(seat) = seats.get_mut(&id) else {
                 return refuse(asked, ErrorCode::NotCoordinator);
             };
@@ -514,10 +557,10 @@ impl Shard {
             step
         };
         assert!(has_room || step.records.is_empty(), "without room nothing is recorded");
-        let epoch = self.leads_in(id);
+        let epoch = self.context.leads_in(id);
         match self.append_step(id, &step).await {
             // It has resigned meanwhile, and all who waited were told.
-            _ if self.leads_in(id) != epoch => {}
+            _ if self.context.leads_in(id) != epoch => {}
             true => self.release_step(id, step),
             false => self.reload_coordinator(id),
         }
@@ -530,31 +573,32 @@ impl Shard {
         (has_room, kind): (bool, Kind),
         act: impl FnOnce(&mut Context<'_>) -> T,
     ) -> T {
-        let topics = self.coordinators.topics.borrow().clone();
-        let of_topic = self.partitions.borrow().get(&id).map(Partition::max_message_bytes);
-        let mut largest_batch = of_topic.map_or(self.largest_batch, |bytes| bytes.min(self.largest_batch));
+        let topics = self.topics.borrow().clone();
+        let of_topic = self.context.partitions.borrow().get(&id).map(Partition::max_message_bytes);
+        let mut largest_batch =
+            of_topic.map_or(self.context.largest_batch, |bytes| bytes.min(self.context.largest_batch));
         if planted!(LargeRecordReloads) {
             largest_batch = usize::MAX;
         }
-        let (mut random, memory) = (|| self.io.random_u64(), class_of(kind));
+        let (mut random, memory) = (|| self.context.io.random_u64(), class_of(kind));
         act(&mut Context {
             now_ms,
-            wall_clock_ms: self.io.wall_clock_ms(),
-            clock_is_doubtful: self.steady_clock.is_doubtful(&self.io),
+            wall_clock_ms: self.context.io.wall_clock_ms(),
+            clock_is_doubtful: self.context.steady_clock.is_doubtful(&self.context.io),
             topics: &topics,
             has_room,
             largest_record: largest_batch.saturating_sub(BATCH_OVERHEAD),
-            memory_left: self.accounts.left(memory),
-            kept_for_known: self.accounts.limit(memory) / PART_KEPT_FOR_KNOWN,
+            memory_left: self.context.accounts.left(memory),
+            kept_for_known: self.context.accounts.limit(memory) / PART_KEPT_FOR_KNOWN,
             random: &mut random,
         })
     }
 
     /// Whether the journal takes a batch of a coordinator now.
     fn has_coordinator_room(&self) -> bool {
-        let has_room = self.takes_own_appends() && self.journal.has_room(COORDINATOR_BATCH_BYTES);
+        let has_room = self.health.takes_own_appends() && self.context.journal.has_room(COORDINATOR_BATCH_BYTES);
         if has_room {
-            self.coordinators.is_starved.set(false);
+            self.is_starved.set(false);
         }
         has_room
     }
@@ -564,30 +608,30 @@ impl Shard {
         if step.records.is_empty() {
             return true;
         }
-        let batches = batches_of(&step.records, step.producer, self.io.wall_clock_ms());
-        let (mut first_offset, epoch) = (None, self.leads_in(id));
+        let batches = batches_of(&step.records, step.producer, self.context.io.wall_clock_ms());
+        let (mut first_offset, epoch) = (None, self.context.leads_in(id));
         for batch in batches {
-            if batch.len() > self.largest_batch {
+            if batch.len() > self.context.largest_batch {
                 tracing::error!(partition = %id, bytes = batch.len(), "a coordinator's record is too large");
                 return false;
             }
-            if !self.journal.has_room(batch.len()) {
+            if !self.context.journal.has_room(batch.len()) {
                 self.set_appending(id, true);
-                let has_room =
-                    self.takes_own_appends() && self.wait_for_room(batch.len(), self.io.now() + ROOM_WAIT).await;
+                let has_room = self.health.takes_own_appends()
+                    && self.house.wait_for_room(batch.len(), self.context.io.now() + ROOM_WAIT).await;
                 self.set_appending(id, false);
                 // After the last checkpoint of a clean stop nobody would replay it.
-                if !has_room || !self.takes_own_appends() {
+                if !has_room || !self.health.takes_own_appends() {
                     return false;
                 }
             }
-            let mut partitions = self.partitions.borrow_mut();
+            let mut partitions = self.context.partitions.borrow_mut();
             let Some(partition) = partitions.get_mut(&id).filter(|it| it.leads_in() == epoch) else { return false };
             first_offset.get_or_insert(partition.log.borrow().log_end_offset());
-            partition.append_own(&self.journal, &batch);
-            self.tell_followers(partition);
+            partition.append_own(&self.context.journal, &batch);
+            self.replicas.get().tell_followers(partition);
         }
-        let mut seats = self.coordinators.seats.borrow_mut();
+        let mut seats = self.seats.borrow_mut();
         if let (Some(first), Some(State::Active(machine))) =
             (first_offset, seats.get_mut(&id).map(|seat| &mut seat.state))
         {
@@ -597,18 +641,18 @@ impl Shard {
     }
 
     /// Lets a log begin at `offset`. If that fails a later offset comes in time.
-    fn give_up(self: &Rc<Shard>, id: PartitionId, offset: i64) {
-        let shard = self.clone();
-        self.io.spawn(Class::Background, async move {
-            let deadline = Instant(shard.io.now().0.saturating_add(GIVE_UP_WAIT.as_nanos() as u64));
-            if let Err(error) = shard.give_up_records(id, offset, deadline).await {
+    fn give_up(self: &Rc<Self>, id: PartitionId, offset: i64) {
+        let this = self.clone();
+        self.context.io.spawn(Class::Background, async move {
+            let deadline = Instant(this.context.io.now().0.saturating_add(GIVE_UP_WAIT.as_nanos() as u64));
+            if let Err(error) = this.deleter.give_up_records(id, offset, deadline).await {
                 tracing::warn!(partition = %id, offset, error = error.name(), "a coordinator's log keeps what it does not need");
             }
         });
     }
 
     fn set_appending(&self, id: PartitionId, appending: bool) {
-        if let Some(seat) = self.coordinators.seats.borrow_mut().get_mut(&id) {
+        if let Some(seat) = self.seats.borrow_mut().get_mut(&id) {
             seat.appending = appending;
         }
     }
@@ -616,31 +660,40 @@ impl Shard {
     /// Lets answers and markers go when all that is in the log now is durable.
     fn release_step(&self, id: PartitionId, step: Step) {
         let ends = self
+            .context
             .partitions
             .borrow()
             .get(&id)
             .map(|partition| (partition.log.borrow().log_end_offset(), partition.committed_end()));
-        let mut seats = self.coordinators.seats.borrow_mut();
+        let mut seats = self.seats.borrow_mut();
         let (Some(seat), Some((end, committed_end))) = (seats.get_mut(&id), ends) else { return };
         let is_in_order = seat.leaving.back().is_none_or(|(last, _)| *last <= end);
         assert!(is_in_order, "{id}: answers leave in the order of their decisions");
         for (ticket, reply) in step.replies {
             let to = seat.tickets.remove(&ticket).expect("a ticket is answered once");
             let end = if planted!(CoordinatorAnswersEarly) { committed_end } else { end };
-            self.coordinators.copied.update(|bytes| bytes + reply.bytes_of_members());
+            self.copied.update(|bytes| bytes + reply.bytes_of_members());
             seat.leaving.push_back((end, Leaving::Answer(to, reply)));
         }
         seat.leaving.extend(step.markers.into_iter().map(|markers| (end, Leaving::Markers(markers))));
         seat.leaving.extend(step.first_needed.map(|offset| (end, Leaving::FirstNeeded(offset))));
         drop(seats);
-        self.coordinators.settle(id, committed_end);
+        self.settle(id, committed_end);
     }
 
     /// A marker that is in the log now: the producer's transaction has ended.
     pub(super) fn coordinator_sees_marker(&self, id: PartitionId, producer_id: i64, committed: bool) {
-        let mut seats = self.coordinators.seats.borrow_mut();
+        let mut seats = self.seats.borrow_mut();
         if let Some(State::Active(machine)) = seats.get_mut(&id).map(|seat| &mut seat.state) {
             machine.transaction_ended(producer_id, committed);
+        }
+    }
+
+    /// Whether a coordinator's records may stand in that transaction.
+    fn check_transaction(&self, id: PartitionId, producer: Producer, guard: Option<Guard>) -> Result<(), ErrorCode> {
+        match self.context.partitions.borrow_mut().get_mut(&id).filter(|partition| partition.serves()) {
+            Some(partition) => partition.check_own(producer.id, producer.epoch, guard),
+            None => Err(ErrorCode::NotCoordinator),
         }
     }
 }

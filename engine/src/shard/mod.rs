@@ -4,41 +4,27 @@
 //! after another, so that a connection's order is its partitions' order; what must wait for stable storage
 //! waits in the [`purgatory`], not in the loop. [`node`] is what ties the cores of a broker together.
 
-mod adopt;
-mod appends;
 mod apply;
-mod cleaning;
+mod clock;
+mod context;
 mod coordinator;
-pub(crate) mod data_dirs;
-mod delete_records;
-pub mod disk_bound;
-mod disk_room;
-mod figures;
-pub(crate) mod housekeeping;
-mod lane;
+mod fetch;
+mod maintenance;
 pub mod message;
-mod moving;
 pub(crate) mod partition;
+mod produce;
 pub(crate) mod purgatory;
-mod reads;
-mod refusals;
-pub(crate) mod removal;
 pub(crate) mod replicas;
 pub(crate) mod reply;
-mod retention;
 mod role;
-mod room;
-mod scrubbing;
 mod share_partitions;
-mod tails;
-mod transactions;
-mod truncation;
-pub(crate) mod verification;
-mod watched;
+mod stats;
+pub(crate) mod storage;
+mod upcalls;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use crate::accounts::{Accounts, Class as Memory, Reservation};
@@ -48,96 +34,81 @@ use crate::limits::{LOOK_UPS_AT_ONCE, SegmentDescriptors};
 use crate::log::PartitionId;
 use crate::log::journal::reserve::Reserve;
 use crate::log::journal::{DiskFailure, Journal};
-use crate::log::partition::SharedLog;
-use crate::log::partition::open_files::Places;
-use crate::log::partition::reader::OpenSegments;
-use crate::log::producers::cache::ProducerMemory;
 use crate::log::recovery::checkpoint::Checkpoint;
 use crate::metadata::{MetadataDelta, MetadataImage, Settings};
-use crate::stats::Unflushed;
-
-use appends::PastJournal;
 use apply::Applies;
+use clock::SteadyClock;
+use context::ShardContext;
 use coordinator::Coordinators;
-use data_dirs::{DataDirs, Found};
-use disk_bound::MaxDisk;
-use housekeeping::House;
-use lane::{Lane, Queue};
-use message::{Produced, Reply, Request, owner};
-use moving::Moves;
-use partition::{Awaited, Partition};
+use coordinator::markers::MarkerSender;
+use fetch::Fetcher;
+use maintenance::compaction::Compactor;
+use maintenance::delete_records::RecordDeleter;
+use maintenance::log_dir_moves::Moves;
+use maintenance::retention::RetentionEnforcer;
+use maintenance::scrub::Scrubber;
+use maintenance::truncation::Truncator;
+use message::{Reply, Request, owner};
+use produce::backpressure::Backpressure;
+use produce::queue::{Lane, Queue};
 use purgatory::{PendingAwait, Purgatory};
-use removal::Removal;
 use replicas::Cluster;
+use replicas::repairs::Repairs;
 use reply::ReplyTo;
-use retention::SteadyClock;
-use room::Gate;
 use share_partitions::Shares;
-use tails::Tails;
-use watched::Watched;
+use stats::ProduceStats;
+use storage::LogStore;
+use storage::adopt::Adopter;
+use storage::data_dirs::{DataDirs, Found};
+use storage::disk_errors::DiskHealth;
+use storage::disk_quota::DiskQuota;
+use storage::housekeeping::House;
+use storage::journal_bypass::PastJournal;
+use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
+use storage::removal::Removal;
+use upcalls::Upcall;
 
-/// One core's partitions and what they share: journal, checkpoint, tail cache.
+/// One core's partitions: dispatches requests, applies metadata, and runs the produce path and replication.
+///
+/// All other work belongs to services. A service owns its state and receives its dependencies in its constructor.
+/// No service takes a `Shard`; [`upcalls`] lists the few calls in that direction. Add a new feature as a new service.
 pub(crate) struct Shard {
-    io: Io,
-    data_dirs: DataDirs,
-    /// The number of the one that the journal is in.
-    journal_dir: usize,
-    settings: Arc<Settings>,
-    number: usize,
-    shards: usize,
-    /// The newest image that has been applied.
-    image: RefCell<Arc<MetadataImage>>,
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
     shown: ShownImage,
-    partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     /// Where the start has found partitions, but for those in the usual directory of the only place.
     found: RefCell<BTreeMap<PartitionId, Found>>,
     /// `None` of a broker that is alone.
     cluster: Option<Cluster>,
-    coordinators: Coordinators,
-    shares: Shares,
     /// Requests to other shards.
     outgoing: Outgoing,
-
-    journal: Journal,
-    failure: DiskFailure,
-    /// The largest batch that an ordinary file of the journal takes, in bytes.
-    largest_batch: usize,
-    past_journal: PastJournal,
-    gate: Gate,
+    backpressure: Backpressure,
     queue: Queue,
     lane: Lane,
     purgatory: Rc<Purgatory>,
-    /// What is acknowledged and not durable.
-    unflushed: RefCell<Unflushed<PartitionId>>,
-
     applies: Applies,
-    removal: Removal,
-    moves: Moves,
-    house: House,
-    watched: Watched,
-    /// What has come to compacted logs since the start, in bytes.
-    dirtied_bytes: Cell<u64>,
-    /// The log that compaction is at.
-    compacting: Cell<Option<PartitionId>>,
-    steady_clock: SteadyClock,
-    /// Rings when a log begins later than before, or is gone.
-    started: Bell,
-    /// Rings when a drain has ended.
-    drained: Bell,
-    opened: OpenSegments,
-    places: Places,
-    descriptors: SegmentDescriptors,
-
-    accounts: Accounts,
-    tails: Tails,
-    producers: ProducerMemory,
     /// What partitions take when they are idle.
     held_by_partitions: RefCell<Reservation>,
-    /// Growth of a coordinator's log after which its state is written anew, in bytes.
-    snapshot_after_bytes: u64,
-    max_disk: Option<MaxDisk>,
-    /// What the journals of all shards take.
-    journal_bytes: u64,
+
+    // Services. Startup recovery calls the ones that are visible outside this module.
+    pub(crate) health: Rc<DiskHealth>,
+    past_journal: Rc<PastJournal>,
+    removal: Rc<Removal>,
+    pub(crate) house: Rc<House>,
+    repairs: Rc<Repairs>,
+    fetcher: Rc<Fetcher>,
+    deleter: Rc<RecordDeleter>,
+    coordinators: Rc<Coordinators>,
+    marker_sender: Rc<MarkerSender>,
+    shares: Rc<Shares>,
+    disk_quota: Rc<DiskQuota>,
+    pub(crate) adopter: Adopter,
+    retention: Rc<RetentionEnforcer>,
+    compactor: Rc<Compactor>,
+    scrubber: Rc<Scrubber>,
+    pub(crate) moves: Rc<Moves>,
+    truncator: Truncator,
+    stats: ProduceStats,
 }
 
 /// The image that a core's clients see: the newest that every shard has applied. With a newer one they would meet shards that
@@ -150,9 +121,6 @@ pub(crate) struct Outgoing {
     queue: RefCell<VecDeque<(usize, Request, local::Sender<Reply>)>>,
     bell: Bell,
 }
-
-/// A part's answer, and what it waits for.
-type Appended = (Produced, Option<Awaited>);
 
 /// What a shard starts from.
 pub(crate) struct ShardStart {
@@ -207,109 +175,150 @@ pub(crate) struct ShardStart {
 impl Shard {
     /// A shard without partitions; [`Shard::run`] starts its tasks.
     pub(crate) fn new(start: ShardStart) -> Rc<Shard> {
-        let drained = Bell::default();
-        Rc::new(Shard {
-            io: start.io.clone(),
-            data_dirs: start.data_dirs,
-            journal_dir: start.journal_dir,
-            settings: start.settings,
-            number: start.number.0,
-            shards: start.number.1,
-            shown: start.shown,
-            image: RefCell::new(start.image),
-            partitions: RefCell::default(),
-            found: RefCell::new(start.found),
-            cluster: start.cluster,
-            coordinators: Coordinators::default(),
-            shares: Shares::default(),
-            outgoing: Outgoing::default(),
-            journal: start.journal,
-            failure: start.failure,
-            largest_batch: start.largest_batch,
-            past_journal: PastJournal::new(start.past_journal, start.most_extent_bytes),
-            gate: Gate::default(),
-            queue: Queue::default(),
-            lane: Lane::default(),
-            purgatory: Rc::default(),
-            unflushed: RefCell::default(),
-            applies: Applies::default(),
-            removal: Removal::default(),
-            moves: Moves::default(),
-            house: House::new(start.checkpoint, start.most_replayed, start.reserve),
-            watched: Watched::default(),
-            dirtied_bytes: Cell::default(),
-            compacting: Cell::default(),
-            steady_clock: SteadyClock::after(&start.io, start.clock_s),
-            started: Bell::default(),
-            opened: OpenSegments::new(&start.descriptors, &start.accounts),
-            places: Places::new(start.descriptors.active, &start.accounts, drained.clone()),
-            drained,
-            descriptors: start.descriptors,
-            tails: Tails::new(&start.accounts),
-            producers: ProducerMemory::new(start.io, &start.accounts),
-            held_by_partitions: RefCell::new(start.accounts.nothing(Memory::Partitions)),
-            accounts: start.accounts,
-            snapshot_after_bytes: start.snapshot_after_bytes,
-            max_disk: start.max_disk,
-            journal_bytes: start.journal_bytes,
+        Rc::new_cyclic(|shard: &Weak<Shard>| {
+            Shard::assemble(start, Upcall::new(shard.clone() as _), Upcall::new(shard.clone() as _))
         })
     }
 
-    /// The newest image that has been applied.
-    pub(crate) fn image(&self) -> Arc<MetadataImage> {
-        self.image.borrow().clone()
-    }
-
-    /// Whether the shard has failed or is stopping: work in the background ends then.
-    fn is_over(&self) -> bool {
-        self.failure.is_set() || self.gate.stopping.get()
+    /// Builds the services, lowest first. A service can hold only earlier ones, so there is no reference cycle.
+    fn assemble(
+        start: ShardStart,
+        router: Upcall<dyn upcalls::RequestRouter>,
+        replicas: Upcall<dyn upcalls::ReplicaEvents>,
+    ) -> Shard {
+        let context = Rc::new(ShardContext {
+            steady_clock: SteadyClock::after(&start.io, start.clock_s),
+            io: start.io,
+            settings: start.settings,
+            number: start.number.0,
+            shards: start.number.1,
+            is_clustered: start.cluster.is_some(),
+            image: RefCell::new(start.image),
+            partitions: RefCell::default(),
+            journal: start.journal,
+            largest_batch: start.largest_batch,
+            failure: start.failure,
+            stopping: Cell::new(false),
+            accounts: start.accounts,
+        });
+        let store = Rc::new(LogStore::new(&context, start.data_dirs, start.journal_dir, start.descriptors));
+        let health = Rc::new(DiskHealth::new(&context, &store, start.reserve));
+        let past_journal =
+            Rc::new(PastJournal::new(&context, &store, &health, start.past_journal, start.most_extent_bytes));
+        let removal = Rc::new(Removal::new(&context, &store));
+        let house = Rc::new(House::new(
+            &context,
+            &store,
+            &health,
+            &past_journal,
+            &removal,
+            start.checkpoint,
+            start.most_replayed,
+        ));
+        let repairs = Rc::new(Repairs::new(&context, &store, &router));
+        let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs));
+        let deleter = Rc::new(RecordDeleter::new(&context, &store, &house));
+        let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk, start.journal_bytes);
+        let coordinators = Rc::new(Coordinators::new(
+            &context,
+            &health,
+            &house,
+            &fetcher,
+            &deleter,
+            &replicas,
+            start.snapshot_after_bytes,
+        ));
+        let marker_sender = Rc::new(MarkerSender::new(&context, &coordinators, &router));
+        let shares = Rc::new(Shares::new(&context, &fetcher, &router));
+        let disk_quota = Rc::new(DiskQuota::new(&context, &store, &health, &house, max_disk_enforcer, &router));
+        let adopter = Adopter::new(&context, &store);
+        let retention = Rc::new(RetentionEnforcer::new(&context, &house));
+        let compactor = Rc::new(Compactor::new(&context, &store, &health, &house));
+        let scrubber = Rc::new(Scrubber::new(&context, &store, &repairs));
+        let moves = Rc::new(Moves::new(&context, &store, &house, start.max_disk));
+        let truncator = Truncator::new(&context, &store, &house, &repairs);
+        let stats = ProduceStats::new(&context);
+        Shard {
+            shown: start.shown,
+            found: RefCell::new(start.found),
+            cluster: start.cluster,
+            outgoing: Outgoing::default(),
+            backpressure: Backpressure::default(),
+            queue: Queue::default(),
+            lane: Lane::default(),
+            purgatory: Rc::default(),
+            applies: Applies::default(),
+            held_by_partitions: RefCell::new(context.accounts.nothing(Memory::Partitions)),
+            context,
+            store,
+            health,
+            past_journal,
+            removal,
+            house,
+            repairs,
+            fetcher,
+            deleter,
+            coordinators,
+            marker_sender,
+            shares,
+            disk_quota,
+            adopter,
+            retention,
+            compactor,
+            scrubber,
+            moves,
+            truncator,
+            stats,
+        }
     }
 
     /// Starts the shard's tasks.
     pub(crate) fn run(self: &Rc<Shard>) {
+        let io = &self.context.io;
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.append_produces().await });
-        self.io.spawn(Class::Foreground, self.clone().append_late());
+        io.spawn(Class::Foreground, async move { shard.append_produces().await });
+        io.spawn(Class::Foreground, self.clone().append_late());
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.apply_images().await });
+        io.spawn(Class::Foreground, async move { shard.apply_images().await });
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.io).await });
+        io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.context.io).await });
         let shard = self.clone();
-        self.io.spawn(Class::Background, async move { shard.keep_house().await });
-        self.io.spawn(Class::Background, self.clone().unlink_doomed());
-        self.io.spawn(Class::Background, self.clone().keep_retention());
-        self.io.spawn(Class::Background, self.clone().remove_leftovers());
-        self.io.spawn(Class::Upkeep, self.clone().keep_clean());
-        self.io.spawn(Class::Upkeep, self.clone().keep_scrubbing());
-        self.io.spawn(Class::Foreground, self.clone().deal_out_disks());
-        self.io.spawn(Class::Background, self.clone().keep_moving());
+        io.spawn(Class::Background, async move { shard.house.keep_house().await });
+        io.spawn(Class::Background, self.removal.clone().unlink_doomed());
+        io.spawn(Class::Background, self.retention.clone().keep_retention());
+        io.spawn(Class::Background, self.house.clone().remove_leftovers());
+        io.spawn(Class::Upkeep, self.compactor.clone().keep_clean());
+        io.spawn(Class::Upkeep, self.scrubber.clone().keep_scrubbing());
+        io.spawn(Class::Foreground, self.disk_quota.clone().deal_out_disks());
+        io.spawn(Class::Background, self.moves.clone().keep_moving());
         if self.cluster.is_some() {
             self.take_first_roles();
-            self.io.spawn(Class::Replication, self.clone().watch_followers());
-            self.io.spawn(Class::Replication, self.clone().keep_repairing());
+            io.spawn(Class::Replication, self.clone().watch_followers());
+            io.spawn(Class::Replication, self.repairs.clone().keep_repairing());
         }
-        let image = self.image();
-        self.open_coordinators(&image, &MetadataDelta::default());
+        let image = self.context.image();
+        self.coordinators.open_coordinators(&image, &MetadataDelta::default());
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.coordinate().await });
-        self.io.spawn(Class::Foreground, self.clone().wait_for_coordinator_room());
-        (0..LOOK_UPS_AT_ONCE).for_each(|_| self.io.spawn(Class::Background, self.clone().look_up_expressions()));
+        io.spawn(Class::Foreground, async move { shard.coordinators.coordinate().await });
+        io.spawn(Class::Foreground, self.coordinators.clone().wait_for_coordinator_room());
+        (0..LOOK_UPS_AT_ONCE)
+            .for_each(|_| io.spawn(Class::Background, self.coordinators.clone().look_up_expressions()));
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.send_markers().await });
+        io.spawn(Class::Foreground, async move { shard.marker_sender.send_markers().await });
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.keep_share_locks().await });
+        io.spawn(Class::Foreground, async move { shard.shares.keep_share_locks().await });
     }
 
     /// Starts the task that hands durable groups to their partitions.
     pub(crate) fn run_settling(self: &Rc<Shard>) {
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move { shard.settle_durable_groups().await });
+        self.context.io.spawn(Class::Foreground, async move { shard.settle_durable_groups().await });
     }
 
     /// Asks the shard of that number, which may be this one.
     fn ask(self: &Rc<Shard>, shard: usize, request: Request) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
-        if shard == self.number {
+        if shard == self.context.number {
             self.handle(request, ReplyTo::Local(sender));
         } else {
             self.outgoing.queue.borrow_mut().push_back((shard, request, sender));
@@ -329,40 +338,46 @@ impl Shard {
     /// If it names a partition of another shard: who asks must know the owner.
     pub(crate) fn handle(self: &Rc<Shard>, request: Request, reply: ReplyTo) {
         assert!(
-            request.names_only(|id| owner(id, self.shards) == self.number),
+            request.names_only(|id| owner(id, self.context.shards) == self.context.number),
             "a shard is asked for its own partitions"
         );
+        let io = &self.context.io;
         match request {
             Request::Produce(produce) => {
-                self.queue.produces.borrow_mut().push_back((produce, reply, self.io.now()));
+                self.queue.produces.borrow_mut().push_back((produce, reply, io.now()));
                 self.queue.bell.ring();
             }
             Request::Read(read) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move { reply.send(Reply::Read(shard.read(read).await)) });
+                io.spawn(Class::Foreground, async move { reply.send(Reply::Read(shard.fetcher.read(read).await)) });
             }
             Request::Await(wait) => {
                 let shard = self.clone();
                 let pending = PendingAwait::new(reply, wait.min_bytes, wait.deadline, &self.purgatory);
-                self.io.spawn(Class::Foreground, async move { shard.wait_for_news(wait, &pending).await });
+                io.spawn(Class::Foreground, async move { shard.fetcher.wait_for_news(wait, &pending).await });
             }
             Request::ListOffsets(parts) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ListOffsets(shard.list_offsets(parts).await))
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ListOffsets(shard.fetcher.list_offsets(parts).await))
                 });
             }
-            Request::EpochEnd(parts) => self.answer_each(parts, reply, Shard::epoch_end, Reply::EpochEnd),
+            Request::EpochEnd(parts) => {
+                self.answer_each(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)
+            }
             Request::CopyRun(run) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Replication, async move { reply.send(Reply::CopyRun(shard.copy_run(run).await)) });
+                io.spawn(
+                    Class::Replication,
+                    async move { reply.send(Reply::CopyRun(shard.repairs.copy_run(run).await)) },
+                );
             }
             Request::VerifyTransactions(parts) => {
                 self.answer_each(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }
             Request::WriteMarkers(parts) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });
+                io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });
             }
             Request::DescribeProducers(ids) => {
                 self.answer_each(ids, reply, Shard::describe_producers, Reply::DescribeProducers)
@@ -373,57 +388,58 @@ impl Shard {
             }
             Request::DeleteRecords(wanted) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::DeleteRecords(shard.delete_records(wanted).await))
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::DeleteRecords(shard.deleter.delete_records(wanted).await))
                 });
             }
             Request::Truncate(parts) => {
                 let shard = self.clone();
-                self.io
-                    .spawn(Class::Foreground, async move { reply.send(Reply::Truncate(shard.truncate(parts).await)) });
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::Truncate(shard.truncator.truncate(parts).await))
+                });
             }
             Request::ShareAcquire(wanted) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcquire(shard.acquire_shares(wanted).await))
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcquire(shard.shares.acquire_shares(wanted).await))
                 });
             }
             Request::ShareAwait(wait) => {
                 let shard = self.clone();
                 let pending = PendingAwait::new(reply, 1, wait.deadline, &self.purgatory);
-                self.io.spawn(Class::Foreground, async move { shard.wait_for_shares(wait, &pending).await });
+                io.spawn(Class::Foreground, async move { shard.shares.wait_for_shares(wait, &pending).await });
             }
             Request::ShareAcknowledge(taken) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcknowledge(shard.acknowledge_shares(taken).await))
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcknowledge(shard.shares.acknowledge_shares(taken).await))
                 });
             }
             Request::ShareRelease(member, connection, of) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcknowledge(shard.release_shares(&member, connection, of).await))
+                io.spawn(Class::Foreground, async move {
+                    reply.send(Reply::ShareAcknowledge(shard.shares.release_shares(&member, connection, of).await))
                 });
             }
             Request::ShareForget(of) => {
-                self.forget_shares(&of);
+                self.shares.forget_shares(&of);
                 reply.send(Reply::ShareForget);
             }
             Request::LogSizes => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.log_sizes().await)) });
+                io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.moves.log_sizes().await)) });
             }
             Request::MoveLogs(wanted) => {
                 let shard = self.clone();
-                self.io.spawn(
+                io.spawn(
                     Class::Background,
-                    async move { reply.send(Reply::MoveLogs(shard.move_logs(wanted).await)) },
+                    async move { reply.send(Reply::MoveLogs(shard.moves.move_logs(wanted).await)) },
                 );
             }
             Request::Disk(request) => {
                 let shard = self.clone();
-                self.io.spawn(Class::Background, async move {
-                    reply.send(Reply::Disk(shard.answer_of_disk(request).await))
+                io.spawn(Class::Background, async move {
+                    reply.send(Reply::Disk(shard.disk_quota.answer_of_disk(request).await))
                 });
             }
             Request::Apply(image, delta) => {
@@ -431,13 +447,13 @@ impl Shard {
                 self.applies.bell.ring();
             }
             Request::Show(image) => {
-                assert!(image.offset <= self.image.borrow().offset, "what clients see is applied");
+                assert!(image.offset <= self.context.image.borrow().offset, "what clients see is applied");
                 *self.shown.borrow_mut() = image;
                 reply.send(Reply::Show);
             }
             Request::Stop => {
                 let shard = self.clone();
-                self.io.spawn(Class::Foreground, async move {
+                io.spawn(Class::Foreground, async move {
                     let is_clean = shard.stop().await;
                     reply.send(Reply::Stop(is_clean));
                 });
@@ -454,8 +470,8 @@ impl Shard {
         all: fn(Vec<U>) -> Reply,
     ) {
         let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move {
-            let answers = Pace::new(&shard.io).map(&parts, |part| answer(&shard, part)).await;
+        self.context.io.spawn(Class::Foreground, async move {
+            let answers = Pace::new(&shard.context.io).map(&parts, |part| answer(&shard, part)).await;
             reply.send(all(answers));
         });
     }
@@ -471,9 +487,54 @@ impl Shard {
     pub(super) fn waiting(&self) -> usize {
         self.purgatory.waiting()
     }
+
+    /// Ends the shard cleanly: everything in segments, and a checkpoint after which there is nothing to replay.
+    /// Whether it was clean.
+    async fn stop(self: &Rc<Shard>) -> bool {
+        self.context.stopping.set(true);
+        self.health.appends_blocked().ring();
+        self.house.wake();
+        let written = self.store.drained.until(|| self.past_journal.is_idle().then_some(()));
+        futures_lite::future::or(written, async { drop(self.context.failure.wait().await) }).await;
+        let is_idle = || !self.house.is_busy() && !self.moves.is_finishing();
+        self.store.drained.until(|| is_idle().then_some(())).await;
+        self.context.journal.idle_or(&self.context.failure).await;
+        let result = self.house.stop_cleanly().await;
+        if let Err(error) = &result {
+            tracing::warn!("the clean stop did not complete ({error}); the next start replays the journal");
+        }
+        result.is_ok()
+    }
+
+    /// Shows what is only a state.
+    pub(crate) fn publish_figures(&self) {
+        let stats = self.context.io.stats();
+        stats.partitions.set(self.context.partitions.borrow().len() as i64);
+        stats.waiting.set(self.waiting() as i64);
+        // These two ask nobody: logs and their cache keep to their bounds by themselves.
+        stats.accounts[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
+        stats.accounts[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
+        stats.journal.files.set(self.context.journal.files_in_use() as i64);
+        stats
+            .is_unready
+            .set(i64::from(!self.health.takes_appends() || self.store.data_dirs.are_full() || self.is_left_behind()));
+    }
 }
 
-/// A shard's logs, for its housekeeping.
-fn logs(partitions: &BTreeMap<PartitionId, Partition>) -> Vec<SharedLog> {
-    partitions.values().map(|partition| partition.log.clone()).collect()
+impl upcalls::RequestRouter for Shard {
+    fn ask(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
+        Shard::ask(&self, shard, request)
+    }
+
+    fn ask_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        Shard::ask_leader(&self, id, request)
+    }
+
+    fn ask_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        Shard::ask_broker(&self, broker, id, request)
+    }
+
+    fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
+        Shard::place_of_leader(self, image, id)
+    }
 }

@@ -7,7 +7,6 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::data_dirs::Home;
 use super::message::{
     EpochEnded, Guard, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, Verification,
     VerifyTransaction,
@@ -15,6 +14,7 @@ use super::message::{
 use super::purgatory::{PendingAwait, PendingProduce};
 use super::replicas::{Replicated, view};
 use super::role::Leader;
+use super::storage::data_dirs::Home;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
 use crate::log::partition::config::{Compaction, LogConfig, Retention};

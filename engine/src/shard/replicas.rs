@@ -1,15 +1,15 @@
 //! A shard's partitions as replicas in a cluster: who leads, what is committed, and whom that is told.
 //!
-//! [`crate::replication`] decides; here its decisions become what clients see. Logs travel over [`links`]: a leader's by [`sending`],
-//! into a follower's by [`taking`], which has logs cut or emptied by [`mending`]; [`repairs`] makes up for damage. The invariant:
+//! [`crate::replication`] decides; here its decisions become what clients see. Logs travel over [`links`]: a leader's by [`leader`],
+//! into a follower's by [`follower`], which has logs cut or emptied by [`log_reset`]; [`repairs`] makes up for damage. The invariant:
 //! whatever has changed a replica or its log is followed by [`Shard::follow_up`] before anything is awaited. A broker that is alone has none of this.
 
+mod follower;
+mod leader;
 pub(super) mod links;
-mod mending;
-mod questions;
+mod log_reset;
 pub(super) mod repairs;
-mod sending;
-mod taking;
+mod rpc;
 mod throttles;
 
 use std::cell::{Cell, RefCell};
@@ -32,10 +32,9 @@ use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::replication::contacts::Contacts;
 use crate::replication::{LogView, Metadata, Patience, Process, Replica};
+use leader::{Outlet, Passed};
 use links::{Link, Upstream};
-use mending::Mending;
-use repairs::Repairs;
-use sending::{Outlet, Passed};
+use log_reset::Mending;
 use throttles::{ThrottledReplicas, Throttles};
 
 /// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
@@ -64,7 +63,6 @@ pub(crate) struct Cluster {
     /// For replicas that this broker throttles as their leader.
     throttled: Cell<Passed>,
     throttled_replicas: RefCell<ThrottledReplicas>,
-    repairs: Repairs,
 }
 
 /// By what a leader knows whether it may go on.
@@ -113,7 +111,6 @@ impl Cluster {
             isr_bell: Bell::default(),
             throttled: Cell::default(),
             throttled_replicas: RefCell::default(),
-            repairs: Repairs::default(),
         }
     }
 
@@ -179,7 +176,7 @@ fn process_of(sender: Sender) -> Process {
 }
 
 impl Shard {
-    fn cluster(&self) -> &Cluster {
+    pub(super) fn cluster(&self) -> &Cluster {
         self.cluster.as_ref().expect("only a shard of a cluster has replicas")
     }
 
@@ -187,24 +184,24 @@ impl Shard {
     pub(super) fn holds(&self, topic: &Topic, id: PartitionId) -> bool {
         let is_replica =
             |cluster: &Cluster| topic.partitions[id.partition as usize].replicas.contains(&cluster.own.node_id);
-        owner(id, self.shards) == self.number && self.cluster.as_ref().is_none_or(is_replica)
+        owner(id, self.context.shards) == self.context.number && self.cluster.as_ref().is_none_or(is_replica)
     }
 
     /// Gives all partitions their first roles, when all that the start has found is durable.
     pub(super) fn take_first_roles(self: &Rc<Shard>) {
-        let (image, ids) = (self.image(), self.partitions.borrow().keys().copied().collect::<Vec<_>>());
+        let (image, ids) = (self.context.image(), self.context.partitions.borrow().keys().copied().collect::<Vec<_>>());
         ids.into_iter().for_each(|id| self.take_role(&image, id));
     }
 
     /// Brokers have come or gone.
     pub(super) async fn take_all_roles(self: &Rc<Shard>, image: &MetadataImage) {
-        let ids: Vec<_> = self.partitions.borrow().keys().copied().collect();
-        Pace::new(&self.io).map(ids, |id| self.take_role(image, id)).await;
+        let ids: Vec<_> = self.context.partitions.borrow().keys().copied().collect();
+        Pace::new(&self.context.io).map(ids, |id| self.take_role(image, id)).await;
     }
 
     /// Has a partition be what the image says (R11).
     pub(super) fn take_role(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
-        let mut partitions = self.partitions.borrow_mut();
+        let mut partitions = self.context.partitions.borrow_mut();
         let (Some(cluster), Some(partition), Some(topic)) =
             (&self.cluster, partitions.get_mut(&id), image.topics.get(&id.topic_id))
         else {
@@ -233,13 +230,13 @@ impl Shard {
             image,
             state,
             min_insync_replicas: image.min_insync_replicas(topic),
-            allows_unclean_election: image.allows_unclean_election(topic, &self.settings),
+            allows_unclean_election: image.allows_unclean_election(topic, &self.context.settings),
         };
-        it.replica.apply(self.io.now(), metadata, view(&log));
+        it.replica.apply(self.context.io.now(), metadata, view(&log));
         let in_sync = it.replica.leads().then_some(state.isr.len() as u64);
         if let Some((before, now)) = std::mem::replace(&mut it.in_sync, in_sync).zip(in_sync) {
-            self.io.stats().replication.isr_shrinks.add(before.saturating_sub(now));
-            self.io.stats().replication.isr_expands.add(now.saturating_sub(before));
+            self.context.io.stats().replication.isr_shrinks.add(before.saturating_sub(now));
+            self.context.io.stats().replication.isr_expands.add(now.saturating_sub(before));
         }
         it.is_held = state.replicas.contains(&own);
         let followers = state.replicas.iter().filter(|broker| **broker != own && it.replica.leads());
@@ -270,13 +267,13 @@ impl Shard {
         let ends_below_holes = || partition.log.borrow().log_end_offset() < partition.log.borrow().bounds().holes;
         if partition.leads_in().is_some_and(|epoch| epoch == state.unclean_epoch || ends_below_holes()) {
             accept_loss(&mut partition.log.borrow_mut());
-            self.watched.touch(&partition.log, &mut partition.log.borrow_mut());
+            self.store.watched.touch(&partition.log, &mut partition.log.borrow_mut());
         }
     }
 
     /// Does something to a partition's replica, if there is one.
     fn with_replica<T>(&self, id: PartitionId, act: impl FnOnce(&mut Replicated, LogView<'_>) -> T) -> Option<T> {
-        let mut partitions = self.partitions.borrow_mut();
+        let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id)?;
         let result = act(partition.replicated.as_mut()?, view(&partition.log.borrow()));
         self.follow_up(partition);
@@ -286,13 +283,13 @@ impl Shard {
     /// More of a partition's log is durable, or it begins later.
     pub(super) fn on_replica_durable(&self, partition: &mut Partition) {
         let Some(it) = &mut partition.replicated else { return };
-        it.replica.on_durable(self.io.now(), view(&partition.log.borrow()));
+        it.replica.on_durable(self.context.io.now(), view(&partition.log.borrow()));
         self.follow_up(partition);
     }
 
     /// A producer, a coordinator or a marker was refused because of this broker's disk: another replica may do better.
     pub(super) fn note_hindered(&self, id: PartitionId) {
-        if self.with_replica(id, |it, log| it.replica.on_hindered(self.io.now(), log)).is_some() {
+        if self.with_replica(id, |it, log| it.replica.on_hindered(self.context.io.now(), log)).is_some() {
             self.cluster().watch(id);
         }
     }
@@ -319,10 +316,10 @@ impl Shard {
             partition.resign();
             self.coordinators.close(id);
             self.shares.close(id);
-            self.count_gone(id);
-            self.started.ring();
+            self.stats.count_gone(id);
+            self.store.started.ring();
             if let Some(epoch) = leads_in {
-                self.io.stats().replication.leader_changes.add(1);
+                self.context.io.stats().replication.leader_changes.add(1);
                 partition.lead(epoch);
             }
         }
@@ -348,14 +345,14 @@ impl Shard {
 
     /// Another node has newer metadata than these.
     pub(crate) fn note_outdated_image(&self) {
-        self.cluster().outdated_image.set(Some(self.image().offset));
+        self.cluster().outdated_image.set(Some(self.context.image().offset));
     }
 
     /// See [`crate::node::Core::is_left_behind`].
     pub(crate) fn is_left_behind(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| {
-            cluster.outdated_image.get() == Some(self.image().offset)
-                && !cluster.presence.contacts.borrow().has_controller(self.io.now())
+            cluster.outdated_image.get() == Some(self.context.image().offset)
+                && !cluster.presence.contacts.borrow().has_controller(self.context.io.now())
         })
     }
 
@@ -366,10 +363,10 @@ impl Shard {
 
     /// Lets time pass for the leaders that wait for something, for ever.
     pub(super) async fn watch_followers(self: Rc<Shard>) {
-        let (cluster, pace) = (self.cluster(), Pace::new(&self.io));
+        let (cluster, pace) = (self.cluster(), Pace::new(&self.context.io));
         loop {
             cluster.restless_bell.until(|| (!cluster.restless.borrow().is_empty()).then_some(())).await;
-            self.io.sleep(TICK).await;
+            self.context.io.sleep(TICK).await;
             pace.map(cluster.restless.take(), |id| self.look_at_leader(id)).await;
         }
     }
@@ -377,7 +374,7 @@ impl Shard {
     fn look_at_leader(&self, id: PartitionId) {
         let cluster = self.cluster();
         let is_cut_off = self.with_replica(id, |it, log| {
-            if let Some(change) = it.replica.isr_change(self.io.now(), log, cluster.patience) {
+            if let Some(change) = it.replica.isr_change(self.context.io.now(), log, cluster.patience) {
                 if let Some(successor) = change.successor() {
                     tracing::warn!(partition = %id, successor, "this broker's disk is full, broken or slow: another is to lead");
                 }
@@ -391,7 +388,8 @@ impl Shard {
             it.replica.leads() && !it.serves()
         });
         // Its clients are to look for the one that may have taken its place.
-        if let Some(partition) = self.partitions.borrow_mut().get_mut(&id).filter(|_| is_cut_off == Some(true)) {
+        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id).filter(|_| is_cut_off == Some(true))
+        {
             partition.refuse_uncommitted(ErrorCode::NotLeaderOrFollower);
             self.coordinators.refuse_uncommitted(id, ErrorCode::NotCoordinator);
         }
@@ -420,5 +418,15 @@ fn accept_loss(log: &mut Log) {
     log.set_bounds(CompactionBounds { holes, settled, gone, decided, clean });
     if log.is_suspended() {
         log.accept_loss();
+    }
+}
+
+impl super::upcalls::ReplicaEvents for Shard {
+    fn tell_followers(&self, partition: &Partition) {
+        Shard::tell_followers(self, partition)
+    }
+
+    fn note_hindered(&self, id: PartitionId) {
+        Shard::note_hindered(self, id)
     }
 }

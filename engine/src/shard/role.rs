@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use super::produce::rejected_batches::Refusals;
+use super::produce::verification::Verifications;
 use super::purgatory::{PendingProduce, Readers};
-use super::refusals::Refusals;
-use super::verification::Verifications;
 use crate::log::producers::cache::ProducerMemory;
 
 /// What a leader keeps besides the log.

@@ -6,18 +6,20 @@
 //! never told of a change's end (each load has a number); whoever waits is woken by everything that may give it
 //! records, and by nothing else twice.
 
-mod giving;
+mod acknowledge;
+mod acquire;
 mod loading;
-mod taking;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::Shard;
+use super::context::ShardContext;
+use super::fetch::Fetcher;
 use super::message::PartitionId;
 use super::purgatory::Readers;
+use super::upcalls::{RequestRouter, Upcall};
 use crate::io::local::Bell;
 use crate::io::{Class, Instant};
 use crate::limits::{SHARE_FAILED, SHARE_IDLE, SHARE_LOOK_AROUND};
@@ -29,8 +31,10 @@ use crate::sharing::partition::{Rules, SharePartition};
 const LOCKS_END_WITHIN: Duration = Duration::from_millis(100);
 
 /// The share partitions of one core.
-#[derive(Default)]
-pub(super) struct Shares {
+pub(crate) struct Shares {
+    context: Rc<ShardContext>,
+    fetcher: Rc<Fetcher>,
+    router: Upcall<dyn RequestRouter>,
     entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Entry>>>,
     last_load: Cell<u64>,
     /// When the task that ends locks will look at them, if it will.
@@ -63,6 +67,18 @@ impl Entry {
 }
 
 impl Shares {
+    pub(crate) fn new(context: &Rc<ShardContext>, fetcher: &Rc<Fetcher>, router: &Upcall<dyn RequestRouter>) -> Shares {
+        Shares {
+            context: context.clone(),
+            fetcher: fetcher.clone(),
+            router: router.clone(),
+            entries: RefCell::default(),
+            last_load: Cell::default(),
+            armed_ms: Cell::default(),
+            bell: Bell::default(),
+        }
+    }
+
     fn with<T>(&self, id: PartitionId, group: &str, act: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         self.entries.borrow_mut().get_mut(&id)?.get_mut(group).map(act)
     }
@@ -122,10 +138,10 @@ struct GroupRules {
     read_committed: bool,
 }
 
-impl Shard {
+impl Shares {
     fn share_rules(&self, group: &str) -> GroupRules {
-        let image = self.image.borrow().clone();
-        let values = image.broker_values(&self.settings);
+        let image = self.context.image.borrow().clone();
+        let values = image.broker_values(&self.context.settings);
         let none = BTreeMap::new();
         let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned())).unwrap_or(&none);
         let number = |name| values.number(name);
@@ -143,44 +159,44 @@ impl Shard {
 }
 
 /// Time passes.
-impl Shard {
+impl Shares {
     /// Ends locks when they are due, and throws away what nobody uses, for ever.
-    pub(super) async fn keep_share_locks(self: &Rc<Shard>) {
-        let mut looked_around = self.io.now();
+    pub(super) async fn keep_share_locks(self: &Rc<Self>) {
+        let mut looked_around = self.context.io.now();
         loop {
-            let seen = self.shares.bell.rings();
-            let now = self.io.now();
+            let seen = self.bell.rings();
+            let now = self.context.io.now();
             self.expire_share_locks(now.ms());
             if now.since(looked_around) >= SHARE_LOOK_AROUND {
                 looked_around = now;
                 self.forget_idle_shares(now);
             }
             let around = looked_around + SHARE_LOOK_AROUND;
-            let deadline_ms = self.shares.next_deadline_ms();
-            self.shares.armed_ms.set(deadline_ms);
+            let deadline_ms = self.next_deadline_ms();
+            self.armed_ms.set(deadline_ms);
             let deadline = deadline_ms.map(|at| Instant(at.saturating_mul(1_000_000)));
             // Each look costs as much as there are share partitions.
             let until = deadline.map_or(around, |deadline| deadline.min(around)).max(now + LOCKS_END_WITHIN);
-            futures_lite::future::or(self.io.sleep_until(until), self.shares.bell.rung_since(seen)).await;
+            futures_lite::future::or(self.context.io.sleep_until(until), self.bell.rung_since(seen)).await;
         }
     }
 
-    fn expire_share_locks(self: &Rc<Shard>, now_ms: u64) {
+    fn expire_share_locks(self: &Rc<Self>, now_ms: u64) {
         let is_due = |entry: &Entry| match &entry.state {
             State::Active(machine) => machine.next_deadline_ms().is_some_and(|deadline| deadline <= now_ms),
             State::Loading | State::Failed(_) => false,
         };
-        for (id, group) in self.shares.keys(is_due) {
+        for (id, group) in self.keys(is_due) {
             let rules = self.share_rules(&group).rules;
-            let change = self.shares.with(id, &group, |entry| match &mut entry.state {
+            let change = self.with(id, &group, |entry| match &mut entry.state {
                 State::Active(machine) => machine.expire(now_ms, &rules).map(|write| (entry.load, write)),
                 State::Loading | State::Failed(_) => None,
             });
             if let Some(Some((load, write))) = change {
-                let shard = self.clone();
+                let this = self.clone();
                 // A failure is logged there, and changes nothing for the records.
-                self.io.spawn(Class::Foreground, async move {
-                    let _ = shard.persist(id, group, load, write).await;
+                self.context.io.spawn(Class::Foreground, async move {
+                    let _ = this.persist(id, group, load, write).await;
                 });
             }
         }
@@ -193,8 +209,8 @@ impl Shard {
             // Anybody may ask for groups that there are not.
             State::Failed(_) => now.since(entry.used) >= SHARE_FAILED,
         };
-        for (id, group) in self.shares.keys(|entry| is_idle(entry) && entry.waiters.is_empty()) {
-            self.shares.forget_one(id, &group);
+        for (id, group) in self.keys(|entry| is_idle(entry) && entry.waiters.is_empty()) {
+            self.forget_one(id, &group);
         }
     }
 }

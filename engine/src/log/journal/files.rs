@@ -8,7 +8,7 @@
 //! may be more.
 //!
 //! Files are used again in their order, so that what finds no segment is copied into newer ones (see
-//! `shard::housekeeping`). For these copies there are files beyond the bound that nothing else takes: ordinary ones as
+//! `shard::storage::housekeeping`). For these copies there are files beyond the bound that nothing else takes: ordinary ones as
 //! [`Journal::keep_for_copies`] says, and a large one whenever it is needed.
 
 use std::collections::VecDeque;

@@ -5,7 +5,7 @@
 //! the journal: one that is in a whole group is always durable. They count as durable, and as drained, when that group
 //! is. While batches wait here, every later one of the log waits for them, whatever its size: its offsets come later
 //! and its place in the segment does too. Recovery reads an extent's bytes from the segment and takes them over like
-//! any other entry's; how many that may be is bounded by checkpoints (see `shard::housekeeping`).
+//! any other entry's; how many that may be is bounded by checkpoints (see `shard::storage::housekeeping`).
 //!
 //! A full disk is no failure: then what waits goes to the journal as bytes.
 

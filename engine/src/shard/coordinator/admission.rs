@@ -14,7 +14,6 @@ use crate::io::MeasuredPace;
 use crate::io::local::Bell;
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
-use crate::shard::Shard;
 
 /// Requests that wait for the same, in order.
 #[derive(Default)]
@@ -74,75 +73,71 @@ impl Coordinators {
             State::Loading(_) => None,
         }
     }
-}
 
-impl Shard {
     /// Gives the request back if it can be decided now, or will never be, and whether there is room for a record; otherwise it
     /// waits, and comes again.
     pub(super) fn admit(&self, mut asked: Asked) -> Option<(Asked, bool)> {
-        let (coordinators, now) = (&self.coordinators, self.io.now());
-        match coordinators.look_up(&asked, now.ms()) {
+        let now = self.context.io.now();
+        match self.look_up(&asked, now.ms()) {
             Some((_, Wait::First)) => {
-                coordinators.look_ups.add(Next::First(asked));
+                self.look_ups.add(Next::First(asked));
                 return None;
             }
-            Some((look_up, Wait::Beside)) => coordinators.look_ups.add(Next::Beside(asked.id, look_up)),
+            Some((look_up, Wait::Beside)) => self.look_ups.add(Next::Beside(asked.id, look_up)),
             None => {}
         }
         // Room first, so that the decision and its records enter the log at one go.
         let has_room = self.has_coordinator_room();
-        if (has_room && coordinators.without_room.is_empty()) || asked.request.is_urgent() {
+        if (has_room && self.without_room.is_empty()) || asked.request.is_urgent() {
             return Some((asked, has_room));
         }
         let until = *asked.waits_until.get_or_insert(now + ROOM_WAIT);
-        if now >= until || coordinators.is_starved.get() || !self.takes_own_appends() {
-            self.house.bell.ring();
+        if now >= until || self.is_starved.get() || !self.health.takes_own_appends() {
+            self.house.wake();
             if !has_room {
-                self.note_hindered(asked.id);
+                self.replicas.get().note_hindered(asked.id);
             }
             return Some((asked, has_room));
         }
-        coordinators.without_room.push(asked);
+        self.without_room.push(asked);
         None
     }
 
     /// Waits for room with those who need some, for ever. If there is none in time, the next ones do not wait until there
     /// is.
-    pub(in crate::shard) async fn wait_for_coordinator_room(self: Rc<Shard>) {
-        let coordinators = &self.coordinators;
+    pub(in crate::shard) async fn wait_for_coordinator_room(self: Rc<Self>) {
         loop {
-            let first = || coordinators.without_room.queue.borrow().front().map(|asked| asked.waits_until);
-            let until = coordinators.without_room.bell.until(first).await.expect("who waits has an end");
-            let has_room = self.wait_for_room(COORDINATOR_BATCH_BYTES, until).await;
-            coordinators.is_starved.set(!has_room);
+            let first = || self.without_room.queue.borrow().front().map(|asked| asked.waits_until);
+            let until = self.without_room.bell.until(first).await.expect("who waits has an end");
+            let has_room = self.house.wait_for_room(COORDINATOR_BATCH_BYTES, until).await;
+            self.is_starved.set(!has_room);
             // What came after them is behind them.
-            let mut inputs = coordinators.inputs.borrow_mut();
-            for asked in coordinators.without_room.queue.take().into_iter().rev() {
+            let mut inputs = self.inputs.borrow_mut();
+            for asked in self.without_room.queue.take().into_iter().rev() {
                 inputs.push_front(Input::Request(asked));
             }
-            coordinators.bell.ring();
+            self.bell.ring();
         }
     }
 
     /// Looks expressions up, for ever.
-    pub(in crate::shard) async fn look_up_expressions(self: Rc<Shard>) {
-        let coordinators = &self.coordinators;
+    pub(in crate::shard) async fn look_up_expressions(self: Rc<Self>) {
         loop {
-            match coordinators.look_ups.next().await {
+            match self.look_ups.next().await {
                 Next::First(mut asked) => {
                     // One that waited before it may have wanted the same.
-                    match coordinators.look_up(&asked, self.io.now().ms()) {
+                    match self.look_up(&asked, self.context.io.now().ms()) {
                         Some((look_up, Wait::First)) => {
                             asked.request.take_looked_up(self.go_through(look_up).await);
                         }
-                        Some((look_up, Wait::Beside)) => coordinators.look_ups.add(Next::Beside(asked.id, look_up)),
+                        Some((look_up, Wait::Beside)) => self.look_ups.add(Next::Beside(asked.id, look_up)),
                         None => {}
                     }
-                    coordinators.push(Input::Request(asked));
+                    self.push(Input::Request(asked));
                 }
                 Next::Beside(id, look_up) => {
                     let looked_up = self.go_through(look_up).await;
-                    if let Some(seat) = coordinators.seats.borrow_mut().get_mut(&id)
+                    if let Some(seat) = self.seats.borrow_mut().get_mut(&id)
                         && let State::Active(machine) = &mut seat.state
                     {
                         machine.note_looked_up(looked_up);
@@ -153,8 +148,8 @@ impl Shard {
     }
 
     async fn go_through(&self, mut look_up: LookUp) -> LookedUp {
-        let mut pace = MeasuredPace::new(&self.io, PATTERN_TIME);
-        while look_up.go_on(&self.coordinators.topics.borrow()) {
+        let mut pace = MeasuredPace::new(&self.context.io, PATTERN_TIME);
+        while look_up.go_on(&self.topics.borrow()) {
             if !pace.next().await {
                 look_up.give_up();
             }

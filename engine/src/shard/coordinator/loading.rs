@@ -7,15 +7,14 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Input, Seat, State, class_of, config_of};
+use super::{Coordinators, Input, Seat, State, class_of, config_of};
 use crate::coordinator::{Kind, Machine, Producer};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
-use crate::log::partition::reader::{self, Found};
+use crate::log::partition::reader::Found;
 use crate::protocol::ErrorCode;
 use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
 use crate::record::{BatchView, Scratch, batches, control};
-use crate::shard::Shard;
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 use crate::shard::replicas::repairs::REPAIR_PATIENCE;
@@ -27,47 +26,47 @@ const LOAD_RETRY: Duration = Duration::from_secs(1);
 /// After so many tries it goes on without a segment whose file is gone: the rest of its groups or transactions is worth more.
 const LOAD_TRIES: usize = 3;
 
-impl Shard {
+impl Coordinators {
     /// Replays the partition's log into a new machine, which then has the seat.
-    pub(super) fn load_coordinator(self: &Rc<Shard>, id: PartitionId, kind: Kind, mut seat: Seat) {
-        let load = self.coordinators.last_load.get() + 1;
-        self.coordinators.last_load.set(load);
+    pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: Kind, mut seat: Seat) {
+        let load = self.last_load.get() + 1;
+        self.last_load.set(load);
         seat.state = State::Loading(load);
         seat.held.hold(0);
-        self.coordinators.seats.borrow_mut().insert(id, seat);
-        let shard = self.clone();
-        self.io.spawn(Class::Foreground, async move {
-            let values = shard.image.borrow().clone();
-            let config = config_of(&values.broker_values(&shard.settings), shard.snapshot_after_bytes);
-            if let Some(machine) = shard.replay_log(id, load, || Machine::new(kind, &config)).await {
-                shard.seat_machine(id, (load, kind), machine);
+        self.seats.borrow_mut().insert(id, seat);
+        let this = self.clone();
+        self.context.io.spawn(Class::Foreground, async move {
+            let values = this.context.image.borrow().clone();
+            let config = config_of(&values.broker_values(&this.context.settings), this.snapshot_after_bytes);
+            if let Some(machine) = this.replay_log(id, load, || Machine::new(kind, &config)).await {
+                this.seat_machine(id, (load, kind), machine);
             }
         });
     }
 
     /// The machine's decisions could not be appended: back to what the log says.
-    pub(super) fn reload_coordinator(self: &Rc<Shard>, id: PartitionId) {
-        let Some(mut seat) = self.coordinators.seats.borrow_mut().remove(&id) else { return };
+    pub(super) fn reload_coordinator(self: &Rc<Self>, id: PartitionId) {
+        let Some(mut seat) = self.seats.borrow_mut().remove(&id) else { return };
         seat.refuse_tickets(ErrorCode::CoordinatorNotAvailable);
         tracing::warn!(partition = %id, "a coordinator's records could not be appended; it is loaded anew");
         self.load_coordinator(id, seat.kind, seat);
     }
 
-    fn is_loading(&self, id: PartitionId, load: u64) -> bool {
-        let seats = self.coordinators.seats.borrow();
+    fn is_current_load(&self, id: PartitionId, load: u64) -> bool {
+        let seats = self.seats.borrow();
         seats.get(&id).is_some_and(|seat| matches!(seat.state, State::Loading(current) if current == load))
     }
 
     fn seat_machine(&self, id: PartitionId, (load, kind): (u64, Kind), mut machine: Machine) {
-        if !self.is_loading(id, load) {
+        if !self.is_current_load(id, load) {
             return;
         }
-        self.with_context(id, self.io.now().next_ms(), (true, kind), |context| machine.loaded(context));
-        if let Some(seat) = self.coordinators.seats.borrow_mut().get_mut(&id) {
+        self.with_context(id, self.context.io.now().next_ms(), (true, kind), |context| machine.loaded(context));
+        if let Some(seat) = self.seats.borrow_mut().get_mut(&id) {
             seat.held.hold(machine.memory_bytes());
             seat.state = State::Active(machine);
         }
-        let (used, limit) = (self.accounts.used(class_of(kind)), self.accounts.limit(class_of(kind)));
+        let (used, limit) = (self.context.accounts.used(class_of(kind)), self.context.accounts.limit(class_of(kind)));
         if used > limit {
             tracing::warn!(
                 partition = %id,
@@ -76,20 +75,20 @@ impl Shard {
                 "coordinators have loaded more than --memory leaves them, and take nothing new: give this broker as much as the one that wrote it"
             );
         }
-        self.coordinators.push(Input::TopicsChanged(id, None));
+        self.push(Input::TopicsChanged(id, None));
     }
 
     /// Replays the log from its start to its end, some of it in memory at a time. `None` if somebody else has
     /// the seat by now.
     async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> Machine) -> Option<Machine> {
         let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), plain: Vec::new(), offset: 0 };
-        let (began, mut tries) = (self.io.now(), 0);
+        let (began, mut tries) = (self.context.io.now(), 0);
         loop {
-            if !self.is_loading(id, load) {
+            if !self.is_current_load(id, load) {
                 return None;
             }
             let known = |partition: &Partition| (partition.log.clone(), partition.committed_end());
-            let (log, committed_end) = self.partitions.borrow().get(&id).map(known)?;
+            let (log, committed_end) = self.context.partitions.borrow().get(&id).map(known)?;
             let (start, end) = (log.borrow().log_start_offset(), log.borrow().log_end_offset());
             if start > replay.offset {
                 // What was given up meanwhile may have said that something is over. All that is not stands anew behind it.
@@ -99,11 +98,12 @@ impl Shard {
                 break;
             }
             if replay.offset >= committed_end {
-                self.io.sleep(LOAD_PAUSE).await;
+                self.context.io.sleep(LOAD_PAUSE).await;
                 continue;
             }
-            let read = self.read_log(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
-            let may_be_repaired = || self.io.now().since(began) < REPAIR_PATIENCE && self.has_other_replicas(id);
+            let read = self.fetcher.read_log(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
+            let may_be_repaired =
+                || self.context.io.now().since(began) < REPAIR_PATIENCE && self.context.has_other_replicas(id);
             match read.await {
                 // What was given up meanwhile may have lain before what it found.
                 _ if log.borrow().log_start_offset() > replay.offset => {}
@@ -111,13 +111,13 @@ impl Shard {
                     tries = 0;
                     chunks.iter().for_each(|chunk| replay.take(chunk));
                 }
-                Ok(Found::Batches(_) | Found::TooLarge) => self.io.sleep(LOAD_PAUSE).await,
+                Ok(Found::Batches(_) | Found::TooLarge) => self.context.io.sleep(LOAD_PAUSE).await,
                 // After a start of all, those that could repair it may not be up yet. What is forgotten now is given up on them too.
                 Ok(Found::Damaged) if may_be_repaired() => {
-                    self.io.sleep(LOAD_RETRY).await;
+                    self.context.io.sleep(LOAD_RETRY).await;
                 }
                 Ok(Found::Damaged) => {
-                    let end = reader::end_of_damage(&self.io, &log, &self.opened, replay.offset).await;
+                    let end = self.fetcher.end_of_damage(&log, replay.offset).await;
                     let end = end.unwrap_or(0).max(replay.offset + 1);
                     tracing::error!(
                         partition = %id,
@@ -139,12 +139,12 @@ impl Shard {
                 Err(error) => {
                     tries += 1;
                     tracing::error!(partition = %id, "a coordinator's log cannot be read, which is tried until it can: {error}");
-                    self.io.sleep(LOAD_RETRY).await;
+                    self.context.io.sleep(LOAD_RETRY).await;
                 }
             }
-            self.io.yield_now().await;
+            self.context.io.yield_now().await;
         }
-        let millis = self.io.now().since(began).as_millis() as u64;
+        let millis = self.context.io.now().since(began).as_millis() as u64;
         tracing::debug!(partition = %id, end = replay.offset, millis, "a coordinator is loaded");
         Some(replay.machine)
     }

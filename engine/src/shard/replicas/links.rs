@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::questions::{Question, Verdict};
-use super::sending::Passed;
+use super::leader::Passed;
+use super::rpc::{Question, Verdict};
 use super::{Cluster, process_of};
 use crate::io::local::{self, Bell, Line};
 use crate::io::{Class, Instant, Pace, Stream};
@@ -190,7 +190,7 @@ impl Shard {
             is_up: Cell::new(false),
             outbox: Outbox::default(),
             senders: Line::default(),
-            stats: self.io.stats().replication.peer(broker),
+            stats: self.context.io.stats().replication.peer(broker),
             due: Turns::default(),
             behind: Turns::default(),
             throttled: Cell::default(),
@@ -198,7 +198,7 @@ impl Shard {
             last_number: Cell::new(0),
         });
         links.insert((broker, shard), link.clone());
-        self.io.spawn(Class::Replication, self.clone().keep_linked(link.clone()));
+        self.context.io.spawn(Class::Replication, self.clone().keep_linked(link.clone()));
         Some(link)
     }
 
@@ -217,7 +217,7 @@ impl Shard {
 
     /// See [`crate::node::Core::is_isolated`].
     pub(crate) fn is_isolated(&self) -> bool {
-        let (cluster, now) = (self.cluster(), self.io.now());
+        let (cluster, now) = (self.cluster(), self.context.io.now());
         let (contacts, links) = (cluster.presence.contacts.borrow(), cluster.links.borrow());
         let is_heard = |link: &Rc<Link>| link.process().is_some_and(|process| contacts.hears(now, process));
         !contacts.has_controller(now)
@@ -228,7 +228,7 @@ impl Shard {
 
     /// See [`crate::node::Core::after_failover`].
     pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
-        let (cluster, now) = (self.cluster(), self.io.now());
+        let (cluster, now) = (self.cluster(), self.context.io.now());
         let mut lost = cluster.lost.borrow_mut();
         lost.retain(|broker, (incarnation, at)| {
             now.since(*at) < within && image.incarnation(*broker) == Some(*incarnation) && !image.is_fenced(*broker)
@@ -246,31 +246,31 @@ impl Shard {
     }
 
     /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.
-    pub(crate) fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
+    pub(in crate::shard) fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
         let leader = image.partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
-        let other = image.brokers.get(&leader).filter(|broker| broker.id != self.settings.node_id);
-        (leader, owner(id, other.map_or(self.shards, |broker| broker.shards as usize)))
+        let other = image.brokers.get(&leader).filter(|broker| broker.id != self.context.settings.node_id);
+        (leader, owner(id, other.map_or(self.context.shards, |broker| broker.shards as usize)))
     }
 
     /// Asks the shard that leads a partition, on whichever broker. There is no reply if none does, or if the connection ends: what was
     /// asked may have been done all the same.
     pub(crate) fn ask_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        let leader = self.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
-        match self.cluster.is_none() || leader == self.settings.node_id {
-            true => self.ask(owner(id, self.shards), request),
+        let leader = self.context.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
+        match self.cluster.is_none() || leader == self.context.settings.node_id {
+            true => self.ask(owner(id, self.context.shards), request),
             false => self.ask_broker(leader, id, request),
         }
     }
 
     /// Asks the shard of another broker that a partition belongs to.
-    pub(super) fn ask_broker(
+    pub(in crate::shard) fn ask_broker(
         self: &Rc<Shard>,
         broker: i32,
         id: PartitionId,
         request: Request,
     ) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
-        if let Some(link) = self.link_for(&self.image(), broker, id) {
+        if let Some(link) = self.link_for(&self.context.image(), broker, id) {
             link.last_number.update(|number| number + 1);
             link.asked.borrow_mut().insert(link.last_number.get(), sender);
             link.outbox.push(self.cluster().own, &Frame::Question(link.last_number.get(), Question::of(request)));
@@ -279,9 +279,9 @@ impl Shard {
     }
 
     async fn keep_linked(self: Rc<Shard>, link: Rc<Link>) {
-        let mut next_warning = self.io.now() + UNREACHED;
+        let mut next_warning = self.context.io.now() + UNREACHED;
         loop {
-            let (seen, began) = (link.retargeted.rings(), self.io.now());
+            let (seen, began) = (link.retargeted.rings(), self.context.io.now());
             let Some(target) = link.target.borrow().clone() else { return drop(link.asked.take()) };
             let retargeted = || async {
                 link.retargeted.rung_since(seen).await;
@@ -290,18 +290,18 @@ impl Shard {
             let ended = or(retargeted(), self.use_link(&link, &target)).await;
             tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "a link has ended");
             if link.is_up.replace(false) {
-                self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.io.now()));
+                self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.context.io.now()));
             }
             let is_heard = self
                 .cluster()
                 .presence
                 .contacts
                 .borrow()
-                .hears(self.io.now(), Process { broker: link.broker, incarnation: target.incarnation });
-            if is_heard || self.image().is_fenced(link.broker) {
-                next_warning = next_warning.max(self.io.now() + UNREACHED);
-            } else if let Some(error) = ended.err().filter(|_| self.io.now() >= next_warning) {
-                next_warning = self.io.now() + WARNING_PAUSE;
+                .hears(self.context.io.now(), Process { broker: link.broker, incarnation: target.incarnation });
+            if is_heard || self.context.image().is_fenced(link.broker) {
+                next_warning = next_warning.max(self.context.io.now() + UNREACHED);
+            } else if let Some(error) = ended.err().filter(|_| self.context.io.now() >= next_warning) {
+                next_warning = self.context.io.now() + WARNING_PAUSE;
                 let (broker, address) = (link.broker, &target.address);
                 tracing::warn!(
                     "broker {broker} counts as alive, and is not reached at {address} ({error}): see its --cluster-advertise"
@@ -309,26 +309,27 @@ impl Shard {
             }
             link.outbox.clear();
             link.asked.take();
-            or(async { drop(retargeted().await) }, self.io.sleep_until(began + CONNECT_PAUSE)).await;
+            or(async { drop(retargeted().await) }, self.context.io.sleep_until(began + CONNECT_PAUSE)).await;
         }
     }
 
     async fn use_link(self: &Rc<Shard>, link: &Rc<Link>, target: &Target) -> io::Result<()> {
         let own = self.cluster().own;
         let route = Route {
-            from: self.number as u32,
-            from_shards: self.shards as u32,
+            from: self.context.number as u32,
+            from_shards: self.context.shards as u32,
             to: link.shard as u32,
             to_shards: target.shards,
         };
         let opening = Opening { to: link.broker, channel: Channel::Shards(route) };
-        let stream = Closing(connection::open(&self.io, &self.cluster().trust, &target.address, own, opening).await?);
+        let stream =
+            Closing(connection::open(&self.context.io, &self.cluster().trust, &target.address, own, opening).await?);
         let send = async {
             self.probe_all(link).await;
             or(self.send_from_memory(link), self.send_from_segments(link)).await
         };
         let read = self.read_answers(link, &stream.0, target.incarnation);
-        or(read, or(send, link.outbox.write_to(&self.io, &stream.0, || own))).await
+        or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await
     }
 
     /// What was under way on the last connection may be lost.
@@ -336,7 +337,7 @@ impl Shard {
         link.is_up.set(true);
         let goes_by_it = |it: &super::Replicated| it.followers.iter().any(|follower| Rc::ptr_eq(&follower.link, link));
         let ids: Vec<PartitionId> = {
-            let partitions = self.partitions.borrow();
+            let partitions = self.context.partitions.borrow();
             partitions
                 .iter()
                 .filter(|(_, it)| it.replicated.as_deref().is_some_and(goes_by_it))
@@ -347,21 +348,21 @@ impl Shard {
             self.with_replica(id, |it, log| it.replica.on_link_broken(link.broker, log));
             link.due.push(id);
         };
-        Pace::new(&self.io).map(ids, probe).await;
+        Pace::new(&self.context.io).map(ids, probe).await;
     }
 
     async fn read_answers(&self, link: &Link, stream: &Stream, incarnation: Uuid) -> io::Result<()> {
-        let (cluster, pace) = (self.cluster(), Pace::new(&self.io));
+        let (cluster, pace) = (self.cluster(), Pace::new(&self.context.io));
         let most_bytes = |from: Sender| (from.incarnation == incarnation).then_some(FRAME_BYTES);
         loop {
-            let (from, frame, _) = connection::read(&self.io, stream, most_bytes).await?;
+            let (from, frame, _) = connection::read(&self.context.io, stream, most_bytes).await?;
             match frame {
                 Frame::Replication(Message::Answers(answers)) => {
                     pace.map(answers, |(id, answer)| self.take_answer(link, process_of(from), id, &answer)).await;
-                    self.started.ring();
+                    self.store.started.ring();
                 }
                 Frame::Replication(Message::KeepAlive) => {
-                    cluster.presence.contacts.borrow_mut().on_keep_alive(self.io.now(), process_of(from));
+                    cluster.presence.contacts.borrow_mut().on_keep_alive(self.context.io.now(), process_of(from));
                 }
                 Frame::Verdict(number, verdict) => {
                     let asked = link.asked.borrow_mut().remove(&number);
@@ -379,14 +380,14 @@ impl Shard {
     pub(crate) async fn serve_upstream(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
         let (cluster, stream, key) = (self.cluster(), Closing(stream), (from.node_id, route.from as usize));
         let (hurries_until, is_replaced, outbox, answers, bell) = Default::default();
-        let stats = self.io.stats().replication.peer(from.node_id);
+        let stats = self.context.io.stats().replication.peer(from.node_id);
         let upstream = Rc::new(Upstream { from, route, stats, hurries_until, is_replaced, outbox, answers, bell });
         cluster.upstreams.borrow_mut().insert(key, upstream.clone()).into_iter().for_each(|older| older.end());
-        let write = upstream.outbox.write_to(&self.io, &stream.0, || cluster.own);
+        let write = upstream.outbox.write_to(&self.context.io, &stream.0, || cluster.own);
         let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;
         tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "a connection of another broker has ended");
         if !upstream.is_replaced.get() {
-            cluster.lost.borrow_mut().insert(from.node_id, (from.incarnation, self.io.now()));
+            cluster.lost.borrow_mut().insert(from.node_id, (from.incarnation, self.context.io.now()));
         }
         upstream.end();
         cluster.upstreams.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &upstream));
@@ -416,28 +417,29 @@ impl Shard {
                 upstream.outbox.below(UNSENT_ANSWER_BYTES).await;
                 flush();
                 push(Message::KeepAlive);
-                self.io.sleep(cluster.timing.heartbeat).await;
+                self.context.io.sleep(cluster.timing.heartbeat).await;
             }
         };
         or(answer, keep_alive).await
     }
 
     async fn read_upstream(self: &Rc<Shard>, upstream: &Rc<Upstream>, stream: &Stream) -> io::Result<()> {
-        let (pace, is_own) = (Pace::new(&self.io), |id| owner(id, self.shards) == self.number);
+        let (pace, is_own) = (Pace::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
         let most_bytes = |from: Sender| (from == upstream.from).then_some(FRAME_BYTES);
         loop {
             upstream.outbox.below(UNSENT_ANSWER_BYTES).await;
-            match connection::read(&self.io, stream, most_bytes).await?.1 {
+            match connection::read(&self.context.io, stream, most_bytes).await?.1 {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {
                         self.take_append(upstream, id, &append, &chunks, &pace).await;
                     }
                 }
                 Frame::Question(number, question) => {
-                    let request = question.into_request(&self.image()).filter(|request| request.names_only(is_own));
+                    let request =
+                        question.into_request(&self.context.image()).filter(|request| request.names_only(is_own));
                     let (reply, own, upstream) =
-                        (request.map(|it| self.ask(self.number, it)), self.cluster().own, upstream.clone());
-                    self.io.spawn(Class::Foreground, async move {
+                        (request.map(|it| self.ask(self.context.number, it)), self.cluster().own, upstream.clone());
+                    self.context.io.spawn(Class::Foreground, async move {
                         let reply = if let Some(reply) = reply { reply.await } else { None };
                         upstream.outbox.push(own, &Frame::Verdict(number, reply.map(Verdict::of)));
                     });

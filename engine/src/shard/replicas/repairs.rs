@@ -19,8 +19,10 @@ use crate::log::maintenance::repair::{self, Extent, Finding};
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, Found};
 use crate::record::batch::batches;
-use crate::shard::Shard;
+use crate::shard::context::ShardContext;
 use crate::shard::message::{Reply, Request, RunOf};
+use crate::shard::storage::LogStore;
+use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// How long one replica is given to send a run.
 const COPY_PATIENCE: Duration = Duration::from_secs(1);
@@ -31,50 +33,41 @@ pub(in crate::shard) const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
 /// More places than these do not wait: a disk that has so many is to be replaced.
 const MOST_WAITING: usize = 1_000;
 
-/// Offsets at which damage was met.
-#[derive(Default)]
-pub(super) struct Repairs {
+/// Repairs corrupt ranges with data from other replicas, and serves such data to them. Idle on a single node.
+pub(crate) struct Repairs {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    router: Upcall<dyn RequestRouter>,
+    /// Offsets at which damage was met.
     wanted: RefCell<BTreeSet<(PartitionId, i64)>>,
     /// Rings when one comes or goes.
     bell: Bell,
 }
 
-impl Shard {
-    /// As [`reader::read`], but damage is only told if no other replica makes up for it.
-    pub(in crate::shard) async fn read_log(
-        &self,
-        log: &SharedLog,
-        offset: i64,
-        end_offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
-    ) -> io::Result<Found> {
-        let read = || reader::read(&self.io, log, &self.opened, offset, end_offset, max_bytes, at_least_one);
-        let found = read().await;
-        let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        if self.cluster.is_none() || !(matches!(found, Ok(Found::Damaged)) || found.as_ref().is_err_and(is_lost)) {
-            return found;
+impl Repairs {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, router: &Upcall<dyn RequestRouter>) -> Repairs {
+        Repairs {
+            context: context.clone(),
+            store: store.clone(),
+            router: router.clone(),
+            wanted: RefCell::default(),
+            bell: Bell::default(),
         }
-        let id = log.borrow().id;
-        Box::pin(self.have_repaired(id, offset)).await;
-        // The log may have been cut or emptied meanwhile.
-        let is_there = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
-        if is_there { Box::pin(read()).await } else { found }
     }
 
     /// Completes when it has been tried to repair the run that holds `offset`.
     pub(in crate::shard) async fn have_repaired(&self, id: PartitionId, offset: i64) {
-        let Repairs { wanted, bell } = &self.cluster().repairs;
+        let Repairs { wanted, bell, .. } = self;
         if wanted.borrow().len() < MOST_WAITING && wanted.borrow_mut().insert((id, offset)) {
             bell.ring();
         }
         let tried = bell.until(|| (!wanted.borrow().contains(&(id, offset))).then_some(()));
-        or(tried, self.io.sleep(READER_PATIENCE)).await;
+        or(tried, self.context.io.sleep(READER_PATIENCE)).await;
     }
 
     /// For ever. The places are taken in a circle: readers come back to one that cannot be repaired.
-    pub(in crate::shard) async fn keep_repairing(self: Rc<Shard>) {
-        let (Repairs { wanted, bell }, mut last) = (&self.cluster().repairs, None);
+    pub(in crate::shard) async fn keep_repairing(self: Rc<Self>) {
+        let (Repairs { wanted, bell, .. }, mut last) = (&*self, None);
         loop {
             let next = || {
                 let wanted = wanted.borrow();
@@ -84,7 +77,7 @@ impl Shard {
             match self.repair(id, offset).await {
                 Ok(()) => {}
                 Err(error) if DiskFault::of(&error) == DiskFault::Flush => {
-                    self.failure.set("a flush failed while a segment was repaired".to_owned());
+                    self.context.failure.set("a flush failed while a segment was repaired".to_owned());
                 }
                 Err(error) => tracing::error!(partition = %id, offset, "damage cannot be repaired: {error}"),
             }
@@ -94,14 +87,14 @@ impl Shard {
         }
     }
 
-    async fn repair(self: &Rc<Shard>, id: PartitionId, offset: i64) -> io::Result<()> {
+    async fn repair(&self, id: PartitionId, offset: i64) -> io::Result<()> {
         // Also one that is being mended: its cut may wait for this.
-        let log = self.partitions.borrow().get(&id).map(|partition| partition.log.clone());
-        let Some(log) = log.filter(|_| !self.is_over()) else { return Ok(()) };
+        let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+        let Some(log) = log.filter(|_| !self.context.is_over()) else { return Ok(()) };
         let mut last = None;
         // A hole is filled from its beginning, a part at a time.
         loop {
-            match repair::examine(&self.io, &self.opened, &log, offset).await? {
+            match repair::examine(&self.context.io, &self.store.opened, &log, offset).await? {
                 Finding::Whole => return Ok(()),
                 Finding::Unknown => return Err(io::Error::other("no index says what was there")),
                 Finding::Damaged(extent) if last.as_ref() == Some(&extent) => {
@@ -112,44 +105,42 @@ impl Shard {
         }
     }
 
-    async fn rewrite_from_others(self: &Rc<Shard>, log: &SharedLog, extent: &Extent) -> io::Result<()> {
+    async fn rewrite_from_others(&self, log: &SharedLog, extent: &Extent) -> io::Result<()> {
         let id = log.borrow().id;
-        let (image, own) = (self.image(), self.settings.node_id);
+        let (image, own) = (self.context.image(), self.context.settings.node_id);
         let replicas = image.partition(id.topic_id, id.partition).map(|state| state.replicas.clone());
         let mut others: Vec<i32> = replicas.into_iter().flatten().filter(|broker| *broker != own).collect();
         others.sort_by_key(|broker| image.is_fenced(*broker));
         for broker in others {
             let Some(bytes) = self.copy_from(broker, id, extent).await else { continue };
             let offsets = &extent.offsets;
-            if repair::rewrite(&self.io, (&self.opened, &self.places), log, offsets.start, &bytes).await? {
+            if repair::rewrite(&self.context.io, (&self.store.opened, &self.store.places), log, offsets.start, &bytes)
+                .await?
+            {
                 tracing::warn!(partition = %id, ?offsets, from = broker, "damaged records are repaired");
-                self.io.stats().replication.repaired_runs.add(1);
+                self.context.io.stats().replication.repaired_runs.add(1);
                 return Ok(());
             }
         }
         Err(io::Error::other("no replica within reach has the same bytes"))
     }
 
-    async fn copy_from(self: &Rc<Shard>, broker: i32, id: PartitionId, extent: &Extent) -> Option<Vec<u8>> {
+    async fn copy_from(&self, broker: i32, id: PartitionId, extent: &Extent) -> Option<Vec<u8>> {
         let bytes = if extent.crc.is_some() { extent.bytes() } else { extent.bytes().min(DISK_READ_BYTES as u64) };
         let wanted =
             RunOf { id, base_offset: extent.offsets.start, end_offset: extent.offsets.end, bytes: bytes as u32 };
         let late = async {
-            self.io.sleep(COPY_PATIENCE).await;
+            self.context.io.sleep(COPY_PATIENCE).await;
             None
         };
-        match or(self.ask_broker(broker, id, Request::CopyRun(wanted)), late).await? {
+        match or(self.router.get().ask_broker(broker, id, Request::CopyRun(wanted)), late).await? {
             Reply::CopyRun(chunks) => Some(chunks.concat()),
             _ => None,
         }
     }
 
-    pub(in crate::shard) fn has_other_replicas(&self, id: PartitionId) -> bool {
-        self.image().partition(id.topic_id, id.partition).is_some_and(|state| state.replicas.len() > 1)
-    }
-
     fn log_to_copy(&self, id: PartitionId) -> Option<SharedLog> {
-        let partitions = self.partitions.borrow();
+        let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
         partition.replicated.as_ref().filter(|it| it.is_held && !it.is_being_mended).map(|_| partition.log.clone())
     }
@@ -160,7 +151,8 @@ impl Shard {
         while left > 0
             && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
             && let Ok(Found::Batches(read)) =
-                reader::read(&self.io, &log, &self.opened, next, end_offset, left, chunks.is_empty()).await
+                reader::read(&self.context.io, &log, &self.store.opened, next, end_offset, left, chunks.is_empty())
+                    .await
             && let Some(last) = read.last().and_then(|chunk| batches(chunk).flatten().last())
         {
             next = last.last_offset() + 1;

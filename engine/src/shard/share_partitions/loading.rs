@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Entry, State};
+use super::{Entry, Shares, State};
 use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
 use crate::coordinator::{self, SHARE_TOPIC, partition_of};
 use crate::io::Class;
@@ -10,19 +10,19 @@ use crate::limits::{SHARE_COORDINATOR_PATIENCE, SHARE_COORDINATOR_RETRY};
 use crate::metadata::configs::duration_ms;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::protocol::ErrorCode;
-use crate::shard::Shard;
 use crate::shard::message::{ListOffset, PartitionId, Reply, Request};
 use crate::sharing::partition::SharePartition;
 
-impl Shard {
-    pub(super) fn load_share(self: &Rc<Shard>, id: PartitionId, group: &str) {
-        let load = self.shares.last_load.get() + 1;
-        self.shares.last_load.set(load);
-        let entry = Entry { load, state: State::Loading, waiters: Rc::default(), used: self.io.now(), damage: None };
-        self.shares.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
-        let (shard, group) = (self.clone(), group.to_owned());
-        self.io.spawn(Class::Foreground, async move {
-            let state = match shard.loaded_share(id, &group).await {
+impl Shares {
+    pub(super) fn load_share(self: &Rc<Self>, id: PartitionId, group: &str) {
+        let load = self.last_load.get() + 1;
+        self.last_load.set(load);
+        let entry =
+            Entry { load, state: State::Loading, waiters: Rc::default(), used: self.context.io.now(), damage: None };
+        self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
+        let (this, group) = (self.clone(), group.to_owned());
+        self.context.io.spawn(Class::Foreground, async move {
+            let state = match this.loaded_share(id, &group).await {
                 Ok(machine) => State::Active(machine),
                 Err(error) => {
                     // Any member can have this happen to thousands of partitions, and is told.
@@ -30,7 +30,7 @@ impl Shard {
                     State::Failed(told_to_members(error))
                 }
             };
-            shard.shares.with(id, &group, |entry| {
+            this.with(id, &group, |entry| {
                 if entry.load == load {
                     entry.state = state;
                     entry.wake();
@@ -39,9 +39,9 @@ impl Shard {
         });
     }
 
-    async fn loaded_share(self: &Rc<Shard>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {
+    async fn loaded_share(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {
         let leader_epoch = {
-            let partitions = self.partitions.borrow();
+            let partitions = self.context.partitions.borrow();
             partitions.get(&id).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader_epoch()
         };
         let read = match self.ask_share_coordinator(id, group, || ShareAction::Read { leader_epoch }).await? {
@@ -57,13 +57,13 @@ impl Shard {
     }
 
     /// Where a group begins that has no offset (`share.auto.offset.reset`).
-    async fn first_share_offset(self: &Rc<Shard>, id: PartitionId, group: &str) -> Result<i64, ErrorCode> {
-        let image = self.image.borrow().clone();
+    async fn first_share_offset(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<i64, ErrorCode> {
+        let image = self.context.image.borrow().clone();
         let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned()));
         let reset = settings.and_then(|settings| settings.get("share.auto.offset.reset"));
         let reset = reset.map_or("latest", |reset| reset.trim());
         let timestamp = match reset.strip_prefix("by_duration:").and_then(duration_ms) {
-            Some(duration) => self.io.wall_clock_ms().saturating_sub(duration).max(0),
+            Some(duration) => self.context.io.wall_clock_ms().saturating_sub(duration).max(0),
             None if reset == "earliest" => -2,
             None => -1,
         };
@@ -74,10 +74,10 @@ impl Shard {
             read_committed: false,
             of_any_replica: false,
         };
-        let listed = self.list_offset(&part(timestamp)).await;
+        let listed = self.fetcher.list_offset(&part(timestamp)).await;
         match listed.error {
             // Nothing is as young: what comes next is.
-            ErrorCode::None if listed.offset < 0 => Ok(self.list_offset(&part(-1)).await.offset.max(0)),
+            ErrorCode::None if listed.offset < 0 => Ok(self.fetcher.list_offset(&part(-1)).await.offset.max(0)),
             ErrorCode::None => Ok(listed.offset),
             error => Err(error),
         }
@@ -85,34 +85,34 @@ impl Shard {
 
     /// Asks the share coordinator of a share partition, again while it says that it will know soon.
     pub(super) async fn ask_share_coordinator(
-        self: &Rc<Shard>,
+        self: &Rc<Self>,
         id: PartitionId,
         group: &str,
         action: impl Fn() -> ShareAction,
     ) -> Result<ShareReply, ErrorCode> {
         let key = SharePartitionKey { group: group.into(), topic_id: id.topic_id, partition: id.partition };
-        let until = self.io.now() + SHARE_COORDINATOR_PATIENCE;
+        let until = self.context.io.now() + SHARE_COORDINATOR_PATIENCE;
         loop {
             let error = match self.ask_share_coordinator_once(&key, action()).await {
-                Err(error) if error.retriable() && self.io.now() < until => error,
+                Err(error) if error.retriable() && self.context.io.now() < until => error,
                 result => return result,
             };
             tracing::debug!(partition = %id, group, error = error.name(), "a share coordinator is asked again");
-            self.io.sleep(SHARE_COORDINATOR_RETRY).await;
+            self.context.io.sleep(SHARE_COORDINATOR_RETRY).await;
         }
     }
 
     async fn ask_share_coordinator_once(
-        self: &Rc<Shard>,
+        self: &Rc<Self>,
         key: &SharePartitionKey,
         action: ShareAction,
     ) -> Result<ShareReply, ErrorCode> {
-        let image = self.image.borrow().clone();
+        let image = self.context.image.borrow().clone();
         let topic = image.topic(SHARE_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let partition = partition_of(&key.coordinator_key(), topic.partitions.len());
         let at = PartitionId { topic_id: topic.id, partition };
         let request = coordinator::Request::Share(ShareRequest { key: key.clone(), action });
-        match self.ask_leader(at, Request::Coordinate(at, request)).await {
+        match self.router.get().ask_leader(at, Request::Coordinate(at, request)).await {
             Some(Reply::Coordinate(coordinator::Reply::Share(reply))) => Ok(reply),
             Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
             _ => Err(ErrorCode::CoordinatorNotAvailable),

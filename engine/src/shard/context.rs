@@ -1,0 +1,96 @@
+//! The state that all services of a shard share.
+//!
+//! [`ShardContext`] is the lowest layer of a shard: it starts no task and calls no service. State that only one service
+//! changes belongs in that service.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::clock::SteadyClock;
+use super::partition::Partition;
+use super::storage::data_dirs::Home;
+use crate::accounts::Accounts;
+use crate::io::{Instant, Io};
+use crate::log::PartitionId;
+use crate::log::journal::{DiskFailure, Journal};
+use crate::log::partition::SharedLog;
+use crate::metadata::{MetadataImage, Settings};
+
+/// How often a wait looks whether its config has been changed.
+const CONFIG_IS_READ_EVERY: Duration = Duration::from_mins(1);
+
+/// A shard's identity, metadata, partitions and journal.
+pub(crate) struct ShardContext {
+    pub(super) io: Io,
+    pub(super) settings: Arc<Settings>,
+    /// This shard's index, in `0..shards`.
+    pub(super) number: usize,
+    pub(super) shards: usize,
+    /// False on a single-node broker.
+    pub(super) is_clustered: bool,
+    /// The newest image that has been applied.
+    pub(super) image: RefCell<Arc<MetadataImage>>,
+    /// Must not stay borrowed across an await: the other tasks of the shard borrow it too.
+    pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
+    pub(super) journal: Journal,
+    /// The largest batch that an ordinary file of the journal takes, in bytes.
+    pub(super) largest_batch: usize,
+    pub(super) failure: DiskFailure,
+    /// Set when a clean shutdown begins; never cleared.
+    pub(super) stopping: Cell<bool>,
+    pub(super) accounts: Accounts,
+    pub(super) steady_clock: SteadyClock,
+}
+
+impl ShardContext {
+    /// The newest image that has been applied.
+    pub(super) fn image(&self) -> Arc<MetadataImage> {
+        self.image.borrow().clone()
+    }
+
+    /// Whether the shard has failed or is stopping: work in the background ends then.
+    pub(super) fn is_over(&self) -> bool {
+        self.failure.is_set() || self.stopping.get()
+    }
+
+    /// Waits until the time that a config says is over, counted from `since`: also if it is made shorter meanwhile.
+    pub(super) async fn wait_out_config(&self, since: Instant, name: &str) {
+        while !self.is_over() {
+            let ms = self.image().broker_values(&self.settings).number(name);
+            let until = since + Duration::from_millis(u64::try_from(ms).unwrap_or(0).max(1));
+            let now = self.io.now();
+            if now >= until {
+                return;
+            }
+            self.io.sleep_until(until.min(now + CONFIG_IS_READ_EVERY)).await;
+        }
+    }
+
+    /// The partition's leader epoch, or `None` if this broker is not its leader.
+    pub(super) fn leads_in(&self, id: PartitionId) -> Option<i32> {
+        self.partitions.borrow().get(&id)?.leads_in()
+    }
+
+    /// True if the metadata assigns the partition more than one replica.
+    pub(super) fn has_other_replicas(&self, id: PartitionId) -> bool {
+        self.image().partition(id.topic_id, id.partition).is_some_and(|state| state.replicas.len() > 1)
+    }
+
+    /// Asks, or tells, the place where the partition is.
+    pub(super) fn at_home<T>(&self, id: PartitionId, act: impl FnOnce(&Home) -> T) -> Option<T> {
+        self.partitions.borrow().get(&id).map(|partition| act(partition.home()))
+    }
+
+    /// Whether the journal takes that a log begins later: on a full disk too, for that makes room. After a clean stop there is
+    /// nothing in it.
+    pub(super) fn takes_log_starts(&self) -> bool {
+        !self.stopping.get() && self.journal.has_room(0)
+    }
+}
+
+/// A shard's logs, for its housekeeping.
+pub(super) fn logs(partitions: &BTreeMap<PartitionId, Partition>) -> Vec<SharedLog> {
+    partitions.values().map(|partition| partition.log.clone()).collect()
+}

@@ -1,0 +1,25 @@
+//! The read path: Fetch, ListOffsets and OffsetForLeaderEpoch.
+//!
+//! [`reads`] decides which records a client may see. [`mod@read_log`] reads the records from memory or from disk.
+
+mod read_log;
+mod reads;
+
+use std::rc::Rc;
+
+use super::context::ShardContext;
+use super::replicas::repairs::Repairs;
+use super::storage::LogStore;
+
+/// Reads records and looks up offsets in the shard's partitions.
+pub(crate) struct Fetcher {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    repairs: Rc<Repairs>,
+}
+
+impl Fetcher {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, repairs: &Rc<Repairs>) -> Fetcher {
+        Fetcher { context: context.clone(), store: store.clone(), repairs: repairs.clone() }
+    }
+}

@@ -1,0 +1,39 @@
+//! The log read behind Fetch, ShareFetch, follower catch-up and coordinator loading.
+//!
+//! In a cluster, a read that finds corruption waits for a repair from another replica and is then retried once.
+
+use std::io;
+
+use super::Fetcher;
+use crate::log::partition::SharedLog;
+use crate::log::partition::reader::{self, Found};
+
+impl Fetcher {
+    /// As [`reader::read`], but damage is only told if no other replica makes up for it.
+    pub(in crate::shard) async fn read_log(
+        &self,
+        log: &SharedLog,
+        offset: i64,
+        end_offset: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> io::Result<Found> {
+        let read =
+            || reader::read(&self.context.io, log, &self.store.opened, offset, end_offset, max_bytes, at_least_one);
+        let found = read().await;
+        let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+        if !self.context.is_clustered || !(matches!(found, Ok(Found::Damaged)) || found.as_ref().is_err_and(is_lost)) {
+            return found;
+        }
+        let id = log.borrow().id;
+        Box::pin(self.repairs.have_repaired(id, offset)).await;
+        // The log may have been cut or emptied meanwhile.
+        let is_there = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
+        if is_there { Box::pin(read()).await } else { found }
+    }
+
+    /// Returns the offset at which reading can resume after the corrupt range that contains `offset`.
+    pub(in crate::shard) async fn end_of_damage(&self, log: &SharedLog, offset: i64) -> io::Result<i64> {
+        reader::end_of_damage(&self.context.io, log, &self.store.opened, offset).await
+    }
+}

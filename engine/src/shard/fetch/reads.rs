@@ -1,0 +1,215 @@
+//! What readers are shown: records, offsets by time, and news.
+
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Fetcher;
+use crate::io::Pace;
+use crate::log::partition::SharedLog;
+use crate::log::partition::reader::{self, Found, TimedOffset, Wanted};
+use crate::protocol::ErrorCode;
+use crate::record::batches;
+use crate::shard::message::{Await, EpochEnd, EpochEnded, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
+use crate::shard::purgatory::PendingAwait;
+
+/// After so many partitions of which not one batch fitted a read is over.
+const MISSES: usize = 4;
+
+/// A core looks up one request's offsets for so long, and its client asks for the rest again. To find a time unpacks a batch, which may be
+/// a thousand times its size, and others wait for their turn meanwhile.
+const LIST_OFFSETS_TIME: Duration = Duration::from_secs(5);
+
+impl Fetcher {
+    pub(in crate::shard) async fn wait_for_news(&self, wait: Await, pending: &Rc<PendingAwait>) {
+        let pace = Pace::new(&self.context.io);
+        for (id, seen_end) in &wait.parts {
+            pace.spend(1).await;
+            if pending.is_answered() {
+                return;
+            }
+            let mut partitions = self.context.partitions.borrow_mut();
+            let waits = partitions
+                .get_mut(id)
+                .is_some_and(|partition| partition.wait_news(*seen_end, wait.read_committed, pending));
+            if !waits {
+                return pending.answer();
+            }
+        }
+    }
+
+    pub(in crate::shard) async fn read(&self, read: Read) -> Vec<ReadPart> {
+        let mut left = read.max_bytes;
+        let (mut found_any, mut misses) = (false, 0);
+        let mut parts = Vec::with_capacity(read.parts.len());
+        let pace = Pace::new(&self.context.io);
+        for from in &read.parts {
+            pace.spend(1).await;
+            let part = self.read_part(from, read.read_committed, left, read.first_whole && !found_any).await;
+            let bytes: usize = part.records.iter().map(bytes::Bytes::len).sum();
+            // What does not fit is read from the disk to learn that: where a few did not, hardly any will.
+            misses += usize::from(part.is_left_out && left <= from.max_bytes);
+            left = if misses >= MISSES { 0 } else { left.saturating_sub(bytes) };
+            found_any |= bytes > 0;
+            parts.push(part);
+        }
+        parts
+    }
+
+    pub(in crate::shard) async fn read_part(
+        &self,
+        from: &ReadFrom,
+        read_committed: bool,
+        left: usize,
+        at_least_one: bool,
+    ) -> ReadPart {
+        let part = self.read_replica(from, read_committed, left, at_least_one).await;
+        // What a follower lacks its leader may have. A consumer that takes it for the leader would give up its position.
+        let is_lacking = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
+            || part.diverging_epoch.is_some();
+        let follows = || self.context.partitions.borrow().get(&from.id).is_some_and(|it| it.leads_in().is_none());
+        if is_lacking && follows() { ReadPart::refused(ErrorCode::NotLeaderOrFollower) } else { part }
+    }
+
+    async fn read_replica(&self, from: &ReadFrom, read_committed: bool, left: usize, at_least_one: bool) -> ReadPart {
+        let (frame, log, committed_end, epoch) = {
+            let partitions = self.context.partitions.borrow();
+            let Some(partition) = partitions.get(&from.id) else {
+                return ReadPart::refused(ErrorCode::NotLeaderOrFollower);
+            };
+            (partition.read_frame(from), partition.log.clone(), partition.committed_end(), partition.shows_in())
+        };
+        if frame.error != ErrorCode::None || frame.diverging_epoch.is_some() {
+            return frame;
+        }
+        let visible = if read_committed { frame.last_stable_offset } else { frame.high_watermark };
+        let bound = visible.min(committed_end);
+        let most = left.min(from.max_bytes);
+        loop {
+            let gone_to = log.borrow().gone_to();
+            let found = self.read_log(&log, from.offset, bound, most, at_least_one).await;
+            if let Some(error) = self.void(&log, epoch, from.offset) {
+                return ReadPart::refused(error);
+            }
+            let records = match found {
+                Ok(Found::Batches(records)) => records,
+                Ok(Found::TooLarge) => return ReadPart { is_left_out: true, ..frame },
+                Ok(Found::Damaged) => return ReadPart::refused(ErrorCode::CorruptMessage),
+                Err(error) => return read_failed(from, &log, &error),
+            };
+            let part = match read_committed {
+                true => self.with_aborted(from, &log, records, &frame).await,
+                false => ReadPart { records, ..frame.clone() },
+            };
+            if let Some(error) = self.void(&log, epoch, from.offset) {
+                return ReadPart::refused(error);
+            }
+            // What told that some of them were aborted may have gone meanwhile: then they have gone too.
+            if !read_committed || log.borrow().gone_to() == gone_to || from.offset >= log.borrow().gone_to() {
+                return part;
+            }
+        }
+    }
+
+    /// Why a read is void that has begun in `epoch`: as a follower of an unclean leader it may have been cut since.
+    fn void(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
+        let is_over = self.context.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.shows_in() != epoch);
+        is_over.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
+    }
+
+    /// The records with the aborted transactions that a reader must leave out of them.
+    async fn with_aborted(
+        &self,
+        from: &ReadFrom,
+        log: &SharedLog,
+        records: Vec<bytes::Bytes>,
+        frame: &ReadPart,
+    ) -> ReadPart {
+        let last = records.last().and_then(|chunk| batches(chunk).map_while(Result::ok).last());
+        let Some(end) = last.map(|batch| batch.last_offset() + 1) else { return frame.clone() };
+        match reader::aborted_transactions(&self.context.io, log, &self.store.opened, from.offset, end).await {
+            Ok(found) => {
+                let aborted_transactions = found.iter().map(|found| (found.producer_id, found.first_offset)).collect();
+                ReadPart { records, aborted_transactions, ..frame.clone() }
+            }
+            // Without them nobody can say which of the records are committed.
+            Err(error) => read_failed(from, log, &error),
+        }
+    }
+
+    pub(in crate::shard) async fn list_offsets(&self, parts: Vec<ListOffset>) -> Vec<ListedOffset> {
+        let mut listed = Vec::with_capacity(parts.len());
+        let (pace, until) = (Pace::new(&self.context.io), self.context.io.now() + LIST_OFFSETS_TIME);
+        for part in &parts {
+            pace.spend(1).await;
+            listed.push(match self.context.io.now() < until {
+                true => self.list_offset(part).await,
+                false => ListedOffset::unknown(ErrorCode::RequestTimedOut),
+            });
+        }
+        listed
+    }
+
+    pub(in crate::shard) async fn list_offset(&self, part: &ListOffset) -> ListedOffset {
+        let unknown = ListedOffset::unknown;
+        let (log, end) = {
+            let partitions = self.context.partitions.borrow();
+            let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
+            let cut_off = if partition.knows_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
+            let shown = if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_shown() };
+            let errors = [partition.check_reader(part.current_leader_epoch, part.of_any_replica), cut_off, shown];
+            if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
+                return unknown(error);
+            }
+            if let Some(named) = partition.named_offset(part.timestamp, part.read_committed) {
+                return named;
+            }
+            let end = partition.visible_end(part.read_committed);
+            (partition.log.clone(), end)
+        };
+        let wanted = if part.timestamp == -3 { Wanted::Greatest } else { Wanted::AtOrAfter(part.timestamp) };
+        match reader::find_by_time(&self.context.io, &log, &self.store.opened, wanted, end).await {
+            _ if log.borrow().is_deleted() => unknown(ErrorCode::UnknownTopicOrPartition),
+            Ok(Some(TimedOffset { timestamp, offset, leader_epoch })) => {
+                ListedOffset { error: ErrorCode::None, timestamp, offset, leader_epoch }
+            }
+            Ok(None) => unknown(ErrorCode::None),
+            Err(error) => {
+                tracing::error!(partition = %part.id, "a search by time failed: {error}");
+                unknown(ErrorCode::KafkaStorageError)
+            }
+        }
+    }
+
+    pub(in crate::shard) fn epoch_end(&self, part: &EpochEnd) -> EpochEnded {
+        match self.context.partitions.borrow().get(&part.id) {
+            Some(partition) => partition.epoch_end(part.current_leader_epoch, part.leader_epoch),
+            None => EpochEnded { error: ErrorCode::NotLeaderOrFollower, leader_epoch: -1, end_offset: -1 },
+        }
+    }
+}
+
+/// Why a read from there is void if the log has changed meanwhile. The files of one that was deleted may be those of the next
+/// topic of its name. Where what was asked for has been given up, records behind it would pass for the next ones.
+fn gone(log: &SharedLog, offset: i64) -> Option<ErrorCode> {
+    let log = log.borrow();
+    let is_given_up = (log.log_start_offset() > offset).then_some(ErrorCode::OffsetOutOfRange);
+    if log.is_deleted() { Some(ErrorCode::UnknownTopicOrPartition) } else { is_given_up }
+}
+
+/// A partition's part of a read that could not be done.
+fn read_failed(from: &ReadFrom, log: &SharedLog, error: &io::Error) -> ReadPart {
+    // A segment may go away under a reader: with its topic, or below the log's start.
+    if log.borrow().log_start_offset() > from.offset {
+        return ReadPart::refused(ErrorCode::OffsetOutOfRange);
+    }
+    if log.borrow().is_deleted() {
+        return ReadPart::refused(ErrorCode::UnknownTopicOrPartition);
+    }
+    tracing::error!(partition = %from.id, "a read failed: {error}");
+    ReadPart::refused(match error.kind() {
+        // Records whose file is gone are as lost as those that a fault has changed.
+        io::ErrorKind::InvalidData | io::ErrorKind::NotFound => ErrorCode::CorruptMessage,
+        _ => ErrorCode::KafkaStorageError,
+    })
+}

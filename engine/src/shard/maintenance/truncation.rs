@@ -1,0 +1,92 @@
+//! Cutting off the ends of logs, on behalf of whoever knows what the partition's leader has.
+
+use std::io;
+use std::rc::Rc;
+
+use crate::io::fault::DiskFault;
+use crate::log::PartitionId;
+use crate::log::maintenance::truncation::{self, DamagedAt, Means};
+use crate::protocol::ErrorCode;
+use crate::shard::context::ShardContext;
+use crate::shard::replicas::repairs::Repairs;
+use crate::shard::storage::LogStore;
+use crate::shard::storage::housekeeping::House;
+
+/// Truncates logs. If corruption prevents a truncation, requests a repair and retries.
+pub(crate) struct Truncator {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    house: Rc<House>,
+    repairs: Rc<Repairs>,
+}
+
+impl Truncator {
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        house: &Rc<House>,
+        repairs: &Rc<Repairs>,
+    ) -> Truncator {
+        Truncator { context: context.clone(), store: store.clone(), house: house.clone(), repairs: repairs.clone() }
+    }
+
+    /// Cuts logs one after another; gives their new ends.
+    pub(in crate::shard) async fn truncate(&self, parts: Vec<(PartitionId, i64)>) -> Vec<Result<i64, ErrorCode>> {
+        let mut ends = Vec::with_capacity(parts.len());
+        for (id, at) in parts {
+            ends.push(self.truncate_one(id, at).await);
+        }
+        ends
+    }
+
+    pub(in crate::shard) fn means_of_cut(&self, id: PartitionId) -> Means<'_> {
+        let (io, journal, failure) = (&self.context.io, &self.context.journal, &self.context.failure);
+        Means {
+            io,
+            journal,
+            failure,
+            places: &self.store.places,
+            opened: &self.store.opened,
+            has_others: self.context.has_other_replicas(id),
+        }
+    }
+
+    pub(in crate::shard) async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
+        let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+        let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        let means = self.means_of_cut(id);
+        // Meanwhile checkpoints look at it, and wait for its end.
+        self.store.watched.touch(&log, &mut log.borrow_mut());
+        let mut tried = None;
+        let result = loop {
+            let result = truncation::truncate(&means, &log, at).await;
+            match result.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
+                Some(&DamagedAt(offset)) if means.has_others && tried.replace(offset) != Some(offset) => {
+                    self.repairs.have_repaired(id, offset).await;
+                }
+                _ => break result,
+            }
+        };
+        self.store.watched.touch(&log, &mut log.borrow_mut());
+        match result {
+            Ok(end) => {
+                // What it had above takes room until a checkpoint has forgotten it.
+                self.house.schedule_pruning([log]);
+                self.house.wake();
+                Ok(end)
+            }
+            Err(error) => {
+                tracing::warn!(partition = %id, at, "the log was not cut: {error}");
+                Err(match (error.kind(), DiskFault::of(&error)) {
+                    (io::ErrorKind::InvalidInput, _) => ErrorCode::OffsetOutOfRange,
+                    (io::ErrorKind::InvalidData, _) => ErrorCode::CorruptMessage,
+                    (_, DiskFault::Flush) => {
+                        self.context.failure.set(format!("a flush before a cut failed: {error}"));
+                        ErrorCode::KafkaStorageError
+                    }
+                    _ => ErrorCode::KafkaStorageError,
+                })
+            }
+        }
+    }
+}

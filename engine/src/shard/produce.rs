@@ -1,0 +1,17 @@
+//! The write path of a partition leader.
+//!
+//! A Produce request is validated in [`queue`], waits for capacity in [`backpressure`], and enters the log in
+//! [`appends`]. Transaction markers enter the log through [`transactions`].
+
+mod appends;
+pub(super) mod backpressure;
+pub(super) mod queue;
+pub(super) mod rejected_batches;
+mod transactions;
+pub(super) mod verification;
+
+use super::message::Produced;
+use super::partition::Awaited;
+
+/// A part's answer, and what it waits for.
+type Appended = (Produced, Option<Awaited>);

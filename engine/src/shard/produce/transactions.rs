@@ -1,0 +1,87 @@
+//! A shard's part in transactions: who may append to one, its markers, and who has one open.
+//!
+//! What a transaction is and when it ends is the coordinator's to decide. Invariant: a marker is answered when
+//! it is on stable storage, and never judged twice: what was refused left no trace.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::protocol::ErrorCode;
+use crate::record::control::MARKER_SIZE;
+use crate::shard::Shard;
+use crate::shard::message::{
+    ActiveProducer, MarkerPart, PartitionId, Produced, Reply, Verification, VerifyTransaction,
+};
+use crate::shard::partition::Awaited;
+use crate::shard::purgatory::PendingProduce;
+use crate::shard::reply::ReplyTo;
+
+impl Shard {
+    pub(in crate::shard) fn verify_transaction(&self, wanted: &VerifyTransaction) -> Result<Verification, ErrorCode> {
+        match self.context.partitions.borrow_mut().get_mut(&wanted.id).filter(|partition| partition.serves()) {
+            Some(partition) => Ok(partition.verify_transaction(wanted)),
+            None => Err(ErrorCode::NotLeaderOrFollower),
+        }
+    }
+
+    pub(in crate::shard) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
+        // Any replica answers: `kafka-transactions find-hanging` asks a broker for all that it holds.
+        match self.context.partitions.borrow().get(id).filter(|partition| partition.is_held()) {
+            Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
+            None => Err(ErrorCode::NotLeaderOrFollower),
+        }
+    }
+
+    /// Appends markers in their order and answers when the last of them is durable.
+    pub(in crate::shard) async fn write_markers(self: Rc<Shard>, parts: Vec<MarkerPart>, reply: ReplyTo) {
+        let mut ends = Vec::with_capacity(parts.len());
+        for part in &parts {
+            ends.push(self.append_marker(part).await);
+        }
+        let result = |end: &Result<Awaited, ErrorCode>| Produced::refused(end.err().unwrap_or(ErrorCode::None));
+        let (results, waiting) = (ends.iter().map(result).collect(), ends.iter().map(Result::is_ok).collect());
+        let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, errors);
+        for (index, end) in ends.into_iter().enumerate() {
+            if let Ok(awaited) = end {
+                self.settle_when_durable(awaited, &pending, index);
+            }
+        }
+    }
+
+    /// Gives what its answer waits for.
+    async fn append_marker(&self, part: &MarkerPart) -> Result<Awaited, ErrorCode> {
+        loop {
+            self.context.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
+            if !self.health.takes_own_appends() {
+                self.note_hindered(part.id);
+                return Err(ErrorCode::KafkaStorageError);
+            }
+            if self.coordinators.is_appending(part.id) {
+                self.context.io.sleep(APPENDING_PAUSE).await;
+                continue;
+            }
+            if self.context.journal.has_room(MARKER_SIZE) {
+                break;
+            }
+            if !self.house.wait_for_room(MARKER_SIZE, self.context.io.now() + MARKER_ROOM_WAIT).await {
+                self.note_hindered(part.id);
+            }
+        }
+        let mut partitions = self.context.partitions.borrow_mut();
+        let partition = partitions.get_mut(&part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
+        let end = partition.append_marker(&self.context.journal, part, self.context.io.wall_clock_ms())?;
+        self.tell_followers(partition);
+        drop(partitions);
+        self.coordinators.coordinator_sees_marker(part.id, part.marker.producer_id, part.marker.committed);
+        Ok(end)
+    }
+}
+
+/// How long a marker waits for room in the journal before it looks whether there is ever going to be some.
+const MARKER_ROOM_WAIT: Duration = Duration::from_secs(5);
+/// How long a marker waits that finds a coordinator in the midst of an append to its partition.
+const APPENDING_PAUSE: Duration = Duration::from_millis(1);
+
+fn errors(results: Vec<Produced>) -> Reply {
+    Reply::WriteMarkers(results.into_iter().map(|result| result.error).collect())
+}

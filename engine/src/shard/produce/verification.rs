@@ -1,0 +1,214 @@
+//! Transactional producers that may open a transaction in a partition (KIP-890).
+//!
+//! A batch that opens a transaction is appended only with a [`Guard`]: given before the coordinator was asked,
+//! good until the marker of that transaction or the batch itself is appended. So a batch that was verified, then
+//! delayed, cannot open a transaction after the marker of the one that it belonged to. Nothing of this is on
+//! stable storage: after a restart producers are verified again. It knows no coordinator.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use crate::limits::PRODUCER_NOTE_BYTES;
+use crate::log::producers::cache::{Place, ProducerMemory, Remembers};
+use crate::protocol::ErrorCode;
+use crate::shard::message::{Guard, VerifyTransaction};
+
+struct Entry {
+    guard: Guard,
+    epoch: i16,
+    /// The lowest sequence that asked: no later batch may overtake it.
+    lowest_sequence: i32,
+    bumps_epoch: bool,
+    place: Place,
+}
+
+/// By producer id.
+#[derive(Default)]
+struct Entries(BTreeMap<i64, Entry>);
+
+impl Remembers for RefCell<Entries> {
+    fn forget(&self, producer_id: i64) -> (Place, usize) {
+        let entry = self.borrow_mut().0.remove(&producer_id).expect("who is forgotten was known");
+        (entry.place, PRODUCER_NOTE_BYTES)
+    }
+}
+
+/// The guards that a partition has given out.
+pub(crate) struct Verifications {
+    entries: Rc<RefCell<Entries>>,
+    memory: ProducerMemory,
+    given: u64,
+    /// So many were given in earlier leader epochs.
+    given_before: u64,
+}
+
+impl Drop for Verifications {
+    fn drop(&mut self) {
+        self.entries.borrow().0.values().for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
+    }
+}
+
+impl Verifications {
+    /// None, which are remembered in `memory`, as long as there is room.
+    pub(crate) fn new(memory: ProducerMemory) -> Verifications {
+        Verifications { entries: Rc::default(), memory, given: 0, given_before: 0 }
+    }
+
+    /// The guard of the producer. Requests that ask at the same time get the same one.
+    pub(crate) fn begin(&mut self, wanted: &VerifyTransaction) -> Guard {
+        let id = wanted.producer_id;
+        if self.entries.borrow().0.get(&id).is_some_and(|entry| entry.epoch < wanted.epoch) {
+            self.remove(id);
+        }
+        if !self.entries.borrow().0.contains_key(&id) {
+            self.given += 1;
+            let entry = Entry {
+                guard: Guard(self.given),
+                epoch: wanted.epoch,
+                lowest_sequence: wanted.first_sequence,
+                bumps_epoch: wanted.bumps_epoch,
+                place: self.memory.enter(&self.entries, id, false, PRODUCER_NOTE_BYTES),
+            };
+            self.entries.borrow_mut().0.insert(id, entry);
+        }
+        let guard = {
+            let mut entries = self.entries.borrow_mut();
+            let entry = entries.0.get_mut(&id).expect("it is there now");
+            if wanted.epoch == entry.epoch {
+                entry.lowest_sequence = entry.lowest_sequence.min(wanted.first_sequence);
+            }
+            self.memory.used(entry.place, false, PRODUCER_NOTE_BYTES, PRODUCER_NOTE_BYTES);
+            entry.guard
+        };
+        self.memory.keep_to_bound();
+        guard
+    }
+
+    /// No guard that it has given holds any more.
+    pub(crate) fn void_all(&mut self) {
+        self.given_before = self.given;
+        std::mem::take(&mut self.entries.borrow_mut().0)
+            .values()
+            .for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
+    }
+
+    fn remove(&mut self, producer_id: i64) {
+        if let Some(entry) = self.entries.borrow_mut().0.remove(&producer_id) {
+            self.memory.leave(entry.place, PRODUCER_NOTE_BYTES);
+        }
+    }
+
+    /// Judges the batch that would open a transaction; `known` says whether the partition remembers anything of
+    /// the producer. If it does, the batch is the next one: its sequence has been judged, and a lower one that asked
+    /// was of a batch that came twice.
+    ///
+    /// # Errors
+    /// NOT_LEADER_OR_FOLLOWER with a guard of an earlier leader epoch, after which the batch is sent again; else
+    /// INVALID_TXN_STATE without the right guard; OUT_OF_ORDER_SEQUENCE_NUMBER for a batch that overtook another.
+    pub(crate) fn check(
+        &self,
+        producer_id: i64,
+        first_sequence: i32,
+        guard: Option<Guard>,
+        known: bool,
+    ) -> Result<(), ErrorCode> {
+        if guard.is_some_and(|Guard(number)| number <= self.given_before) {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        let entries = self.entries.borrow();
+        let entry = entries.0.get(&producer_id).filter(|entry| Some(entry.guard) == guard);
+        let entry = entry.ok_or(ErrorCode::InvalidTxnState)?;
+        let starts_late = first_sequence > entry.lowest_sequence || entry.bumps_epoch && first_sequence > 0;
+        if !known && starts_late {
+            return Err(ErrorCode::OutOfOrderSequenceNumber);
+        }
+        Ok(())
+    }
+
+    /// The producer's transaction has opened: its guard is used up.
+    pub(crate) fn opened(&mut self, producer_id: i64) {
+        self.remove(producer_id);
+    }
+
+    /// A marker has ended a transaction: guards of it and of earlier ones are void. If the epoch was raised for the
+    /// marker, the next transaction has the marker's epoch, and its first batch may have asked already.
+    pub(crate) fn ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
+        let is_over = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
+        if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| is_over(entry.epoch)) {
+            self.remove(producer_id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::PartitionId;
+    use crate::protocol::Uuid;
+
+    fn wants(first_sequence: i32) -> VerifyTransaction {
+        let id = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };
+        VerifyTransaction { id, producer_id: 7, epoch: 0, first_sequence, bumps_epoch: true }
+    }
+
+    #[test]
+    fn a_guard_is_good_until_the_transaction_opens_or_ends() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        assert_eq!(verifications.check(7, 0, None, true), Err(ErrorCode::InvalidTxnState));
+        let guard = verifications.begin(&wants(0));
+        assert_eq!(verifications.begin(&wants(3)), guard);
+        assert_eq!(verifications.check(7, 0, Some(guard), false), Ok(()));
+        verifications.opened(7);
+        assert_eq!(verifications.check(7, 0, Some(guard), false), Err(ErrorCode::InvalidTxnState));
+        let next = verifications.begin(&wants(0));
+        assert_ne!(next, guard);
+        assert_eq!(verifications.check(7, 0, Some(guard), false), Err(ErrorCode::InvalidTxnState));
+    }
+
+    #[test]
+    fn a_marker_voids_the_guards_of_its_transaction_and_not_of_the_next() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        let guard = Some(verifications.begin(&wants(0)));
+        verifications.ended(7, 0, true);
+        assert_eq!(verifications.check(7, 0, guard, true), Ok(()), "the marker of the transaction before");
+        verifications.ended(7, 1, true);
+        assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState));
+        let guard = Some(verifications.begin(&wants(0)));
+        verifications.ended(7, 0, false);
+        assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState), "version 1");
+        let old = verifications.begin(&wants(0));
+        let next = verifications.begin(&VerifyTransaction { epoch: 1, ..wants(0) });
+        assert_ne!(old, next);
+        assert_eq!(verifications.check(7, 0, Some(old), true), Err(ErrorCode::InvalidTxnState));
+    }
+
+    #[test]
+    fn a_batch_that_came_twice_does_not_hold_up_the_next_transaction() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        let version_1 = |first_sequence| VerifyTransaction { bumps_epoch: false, ..wants(first_sequence) };
+        // Its transaction has ended, and the coordinator refuses it; the guard stays.
+        verifications.begin(&version_1(0));
+        let guard = Some(verifications.begin(&version_1(3)));
+        assert_eq!(verifications.check(7, 3, guard, true), Ok(()));
+    }
+
+    #[test]
+    fn a_new_leader_epoch_has_a_batch_sent_again_and_fails_no_transaction() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        let before = Some(verifications.begin(&wants(0)));
+        verifications.void_all();
+        let after = Some(verifications.begin(&wants(0)));
+        assert_eq!(verifications.check(7, 0, before, true), Err(ErrorCode::NotLeaderOrFollower));
+        assert_eq!(verifications.check(7, 0, after, true), Ok(()));
+    }
+
+    #[test]
+    fn no_batch_overtakes_the_first_that_asked() {
+        let mut verifications = Verifications::new(ProducerMemory::default());
+        let guard = Some(verifications.begin(&wants(4)));
+        assert_eq!(verifications.check(7, 4, guard, true), Ok(()));
+        assert_eq!(verifications.check(7, 4, guard, false), Err(ErrorCode::OutOfOrderSequenceNumber));
+        assert_eq!(verifications.check(7, 5, guard, false), Err(ErrorCode::OutOfOrderSequenceNumber));
+    }
+}

@@ -1,0 +1,365 @@
+//! Giving out: what members get of share partitions, and who waits for it.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::{GroupRules, Shares, State};
+use crate::io::Pace;
+use crate::protocol::ErrorCode;
+use crate::record::{BatchView, batches, control};
+use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareAwait};
+use crate::shard::purgatory::PendingAwait;
+use crate::shard::replicas::repairs::REPAIR_PATIENCE;
+use crate::sharing::partition::{Fetched, Rules, Span};
+
+/// So often a share partition is read for one request, where what is next cannot be.
+const READS_AT_ONCE: usize = 16;
+
+impl Shares {
+    /// Gives a member what is there of share partitions, in order, without waiting.
+    pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, wanted: ShareAcquire) -> Vec<ShareAcquired> {
+        let group = self.share_rules(&wanted.group);
+        let pace = Pace::new(&self.context.io);
+        let can_acquire = pace.map(&wanted.ids, |id| self.can_acquire(*id, &wanted.group, &group.rules)).await;
+        let acquirable = can_acquire.into_iter().filter(|can| *can).count();
+        let each = wanted.max_bytes / acquirable.max(1);
+        let mut reads: Vec<Result<Option<Found>, ErrorCode>> = Vec::with_capacity(wanted.ids.len());
+        let mut bytes = 0;
+        for id in &wanted.ids {
+            pace.spend(1).await;
+            let read = self.read_share(*id, &wanted.group, &group, each, bytes == 0).await;
+            bytes += read.as_ref().ok().and_then(Option::as_ref).map_or(0, Found::bytes);
+            reads.push(read);
+        }
+        let is_full = |read: &Result<Option<Found>, ErrorCode>| match read {
+            Ok(found) => found.as_ref().is_some_and(|found| found.has_more),
+            Err(_) => true,
+        };
+        let is_enough = bytes >= wanted.min_bytes || reads.iter().any(is_full);
+        let mut left = wanted.max_records;
+        let give = |(id, read): (&PartitionId, Result<Option<Found>, ErrorCode>)| match read {
+            Err(error) => ShareAcquired::Refused(error),
+            Ok(Some(found)) if is_enough => {
+                let given = self.give_out(*id, &wanted, &group.rules, found, left);
+                if let ShareAcquired::Records { acquired, .. } = &given {
+                    left -= acquired.iter().map(|run| run.span.last - run.span.first + 1).sum::<i64>();
+                }
+                given
+            }
+            Ok(Some(found)) => ShareAcquired::TooFew(found.offset, found.end_offset()),
+            Ok(None) => ShareAcquired::Nothing,
+        };
+        pace.map(wanted.ids.iter().zip(reads), give).await
+    }
+
+    fn can_acquire(&self, id: PartitionId, group: &str, rules: &Rules) -> bool {
+        self.with_active(id, group, |machine| machine.can_acquire(rules)).unwrap_or(false)
+    }
+
+    /// Reads from where the next record to give out is. `None` if there is to be none now.
+    async fn read_share(
+        self: &Rc<Self>,
+        id: PartitionId,
+        group: &str,
+        rules: &GroupRules,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> Result<Option<Found>, ErrorCode> {
+        // Again when the log begins later than was known, or is damaged there.
+        for _ in 0..READS_AT_ONCE {
+            let Some((load, offset)) = self.share_offset(id, group, &rules.rules)? else { return Ok(None) };
+            let from = ReadFrom::new(id, offset, max_bytes);
+            let read = self.fetcher.read_part(&from, rules.read_committed, max_bytes, at_least_one).await;
+            match read.error {
+                ErrorCode::None => {
+                    let visible_end = if rules.read_committed { read.last_stable_offset } else { read.high_watermark };
+                    return Ok(Some(Found::new((load, offset), read, visible_end)));
+                }
+                ErrorCode::OffsetOutOfRange => {
+                    let start = self
+                        .context
+                        .partitions
+                        .borrow()
+                        .get(&id)
+                        .map(|partition| partition.log.borrow().log_start_offset());
+                    let Some(start) = start.filter(|start| *start > offset) else {
+                        // What is wanted is still to come.
+                        return Ok(Some(Found { load, offset, ..Found::default() }));
+                    };
+                    self.with_active(id, group, |machine| machine.log_start_moved(start));
+                }
+                ErrorCode::CorruptMessage if self.may_be_repaired(id, group, offset) => return Ok(None),
+                // Its members cannot pass over it by themselves, as other consumers can.
+                ErrorCode::CorruptMessage => {
+                    let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+                    let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
+                    let end = self.fetcher.end_of_damage(&log, offset).await;
+                    let end = end.map_err(|_| ErrorCode::KafkaStorageError)?;
+                    tracing::error!(partition = %id, group, offset, end, "damaged records are not given to a share group");
+                    self.with_active(id, group, |machine| machine.skip(offset, end));
+                }
+                error => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the damage that the group meets there is still worth waiting for another replica.
+    fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
+        let now = self.context.io.now();
+        let since = self.with(id, group, |entry| {
+            entry.damage.take_if(|(at, _)| *at != offset);
+            entry.damage.get_or_insert((offset, now)).1
+        });
+        self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_PATIENCE)
+    }
+
+    /// Which load has the share partition, and where to read; loads the share partition if nobody has asked for it yet.
+    fn share_offset(
+        self: &Rc<Self>,
+        id: PartitionId,
+        group: &str,
+        rules: &Rules,
+    ) -> Result<Option<(u64, i64)>, ErrorCode> {
+        if self
+            .context
+            .partitions
+            .borrow()
+            .get(&id)
+            .is_none_or(|it| !it.serves() || it.check_shown() != ErrorCode::None)
+        {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        let now = self.context.io.now();
+        let found = self.with(id, group, |entry| {
+            entry.used = now;
+            match &entry.state {
+                State::Loading => Ok(None),
+                State::Active(machine) => {
+                    Ok(machine.can_acquire(rules).then(|| (entry.load, machine.next_fetch_offset())))
+                }
+                State::Failed(error) => Err(*error),
+            }
+        });
+        match found {
+            Some(Err(error)) => {
+                self.forget_one(id, group);
+                Err(error)
+            }
+            Some(Ok(offset)) => Ok(offset),
+            None => {
+                self.load_share(id, group);
+                Ok(None)
+            }
+        }
+    }
+
+    fn give_out(
+        &self,
+        id: PartitionId,
+        wanted: &ShareAcquire,
+        rules: &Rules,
+        found: Found,
+        max_records: i64,
+    ) -> ShareAcquired {
+        let fetched = Fetched {
+            offset: found.offset,
+            batches: &found.batches,
+            hidden: &found.hidden,
+            max_records,
+            batch_size: wanted.batch_size,
+            connection: wanted.connection,
+        };
+        let now_ms = self.context.io.now().next_ms();
+        let acquired = self.with(id, &wanted.group, |entry| match &mut entry.state {
+            // What was read for an earlier load may be far from where this one begins.
+            State::Active(machine) if entry.load == found.load => {
+                Some((machine.acquire(now_ms, &wanted.member, rules, &fetched), machine.next_deadline_ms()))
+            }
+            _ => None,
+        });
+        let Some(Some((acquired, deadline_ms))) = acquired else { return ShareAcquired::Nothing };
+        self.expect(deadline_ms);
+        let (Some(first), Some(last)) = (acquired.first(), acquired.last()) else {
+            return ShareAcquired::Records { records: Vec::new(), acquired };
+        };
+        let records = slice(found.records, Span { first: first.span.first, last: last.span.last });
+        ShareAcquired::Records { records, acquired }
+    }
+
+    /// Answers when one of the share partitions may have something to give out, or at the deadline.
+    pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
+        let group = self.share_rules(&wait.group);
+        let pace = Pace::new(&self.context.io);
+        for (id, too_few) in &wait.parts {
+            pace.spend(1).await;
+            if pending.is_answered() {
+                return;
+            }
+            let waits = self.with(*id, &wait.group, |entry| {
+                entry.waiters.add(0, false, Some(0), pending);
+                match &entry.state {
+                    State::Loading => true,
+                    State::Failed(_) => false,
+                    State::Active(machine) if machine.can_acquire(&group.rules) => {
+                        let next = machine.next_fetch_offset();
+                        // Unless there is something else to give by now it is more that is waited for.
+                        let offset = too_few.filter(|(from, _)| *from == next).map_or(next, |(_, to)| to);
+                        self.wait_for_offset(*id, offset, group.read_committed, pending)
+                    }
+                    State::Active(_) => true,
+                }
+            });
+            if waits != Some(true) {
+                return pending.answer();
+            }
+        }
+    }
+
+    /// Waits for something at or above the offset; false if it is there.
+    fn wait_for_offset(&self, id: PartitionId, offset: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
+        let mut partitions = self.context.partitions.borrow_mut();
+        let Some(partition) = partitions.get_mut(&id) else { return false };
+        let visible = partition.visible_end(read_committed);
+        visible <= offset && partition.wait_news(visible, read_committed, pending)
+    }
+}
+
+/// What was read of a share partition's log.
+#[derive(Default)]
+struct Found {
+    /// For which load of the share partition.
+    load: u64,
+    offset: i64,
+    /// Whether there is more than was to be read at once.
+    has_more: bool,
+    records: Vec<Bytes>,
+    batches: Vec<Span>,
+    hidden: Vec<Span>,
+}
+
+impl Found {
+    fn new((load, offset): (u64, i64), read: ReadPart, visible_end: i64) -> Found {
+        let views = || read.records.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok);
+        let hidden = hidden(views(), &read.aborted_transactions);
+        let batches: Vec<Span> = views().map(|batch| span(&batch)).collect();
+        let found = Found { load, offset, has_more: false, batches, hidden, records: read.records };
+        Found { has_more: found.end_offset() < visible_end, ..found }
+    }
+
+    /// One past the last record that was read.
+    fn end_offset(&self) -> i64 {
+        self.batches.last().map_or(self.offset, |last| last.last + 1)
+    }
+
+    fn bytes(&self) -> usize {
+        self.records.iter().map(Bytes::len).sum()
+    }
+}
+
+fn span(batch: &BatchView<'_>) -> Span {
+    Span { first: batch.base_offset(), last: batch.last_offset() }
+}
+
+/// Markers, and the batches that aborted transactions wrote; those are (producer id, first offset).
+///
+/// Kafka gives markers out. librdkafka does not acknowledge one that comes alone, and the partition stands until it has had all its deliveries.
+fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
+    let mut to_come: Vec<(i64, i64)> = transactions.to_vec();
+    to_come.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
+    let mut open = BTreeSet::new();
+    let mut found = Vec::new();
+    for batch in views {
+        while to_come.last().is_some_and(|(_, first_offset)| *first_offset <= batch.last_offset()) {
+            open.extend(to_come.pop().map(|(producer, _)| producer));
+        }
+        if batch.attributes().is_control() {
+            if matches!(control::parse_marker(&batch), Ok(Some(marker)) if !marker.committed) {
+                open.remove(&batch.producer_id());
+            }
+            found.push(span(&batch));
+        } else if batch.attributes().is_transactional() && open.contains(&batch.producer_id()) {
+            found.push(span(&batch));
+        }
+    }
+    found
+}
+
+/// The batches that have offsets of the range.
+fn slice(chunks: Vec<Bytes>, range: Span) -> Vec<Bytes> {
+    let mut kept = Vec::with_capacity(chunks.len());
+    for chunk in chunks {
+        let (mut at, mut from, mut to) = (0, None, 0);
+        for batch in batches(&chunk).map_while(Result::ok) {
+            let end = at + batch.total_size();
+            if batch.last_offset() >= range.first && batch.base_offset() <= range.last {
+                from.get_or_insert(at);
+                to = end;
+            }
+            at = end;
+        }
+        if let Some(from) = from {
+            kept.push(chunk.slice(from..to));
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::BatchBuilder;
+    use crate::record::control::{EndTransactionMarker, end_transaction_marker};
+
+    fn batch(base_offset: i64, records: usize, producer: Option<i64>) -> Vec<u8> {
+        let mut builder = BatchBuilder::new();
+        if let Some(id) = producer {
+            builder = builder.producer(id, 0, -1).transactional(true);
+        }
+        (0..records).for_each(|_| builder.append(0, None, Some(b"value"), &[]));
+        let mut bytes = builder.finish();
+        crate::record::batch::set_base_offset(&mut bytes, base_offset);
+        bytes
+    }
+
+    fn marker(base_offset: i64, producer_id: i64, committed: bool) -> Vec<u8> {
+        let marker = EndTransactionMarker { committed, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
+        let mut bytes = end_transaction_marker(&marker, 0).to_vec();
+        crate::record::batch::set_base_offset(&mut bytes, base_offset);
+        bytes
+    }
+
+    #[test]
+    fn aborted_batches_are_found_as_readers_of_committed_records_do() {
+        let log = [
+            batch(0, 5, Some(7)),
+            batch(5, 1, None),
+            batch(6, 2, Some(8)),
+            marker(8, 7, false),
+            batch(9, 3, Some(7)),
+            marker(12, 7, true),
+            marker(13, 8, false),
+        ]
+        .concat();
+        let views = || batches(&log).map_while(Result::ok);
+        let firsts = |transactions| hidden(views(), transactions).iter().map(|span| span.first).collect::<Vec<_>>();
+        assert_eq!(firsts(&[(7, 0), (8, 6)]), [0, 6, 8, 12, 13]);
+        assert_eq!(firsts(&[]), [8, 12, 13]);
+    }
+
+    #[test]
+    fn only_batches_of_the_range_are_handed_out() {
+        let chunks = || vec![Bytes::from([batch(0, 5, None), batch(5, 5, None)].concat()), batch(10, 5, None).into()];
+        let offsets = |range: (i64, i64)| {
+            let kept = slice(chunks(), Span { first: range.0, last: range.1 });
+            let views = kept.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok);
+            views.map(|batch| batch.base_offset()).collect::<Vec<_>>()
+        };
+        assert_eq!(offsets((0, 14)), [0, 5, 10]);
+        assert_eq!(offsets((6, 7)), [5]);
+        assert_eq!(offsets((9, 10)), [5, 10]);
+        assert!(offsets((15, 20)).is_empty());
+    }
+}

@@ -1,0 +1,124 @@
+//! What a start found above the drained ends, taken over into this start's journal.
+
+use std::io;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::LogStore;
+use crate::log::journal::commit_group::Entry;
+use crate::log::maintenance::truncation;
+use crate::log::partition::directory;
+use crate::log::recovery::Piece;
+use crate::log::segment::chunk::batches_in;
+use crate::log::{Log, PartitionId};
+use crate::record::batch::batches;
+use crate::shard::context::ShardContext;
+
+/// Copies the undrained records that startup recovery found into the new journal.
+pub(crate) struct Adopter {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+}
+
+impl Adopter {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>) -> Adopter {
+        Adopter { context: context.clone(), store: store.clone() }
+    }
+
+    /// Takes over what recovery found above a log's drained end.
+    pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<Piece>) -> io::Result<()> {
+        for piece in pieces {
+            match piece {
+                Piece::Cut(at) => self.adopt_cut(id, at).await?,
+                Piece::Damaged(end) => self.adopt_damage(id, end).await,
+                Piece::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
+                Piece::Extent(entry, extent) => {
+                    let log = self
+                        .context
+                        .partitions
+                        .borrow()
+                        .get(&id)
+                        .expect("an adopted log has its partition")
+                        .log
+                        .clone();
+                    // In another's directory they would be taken for lost, for good.
+                    directory::check(&self.context.io, &log).await?;
+                    let dir = log.borrow().dir().clone();
+                    match extent.read(&self.context.io, &dir, id).await? {
+                        Some(bytes) => {
+                            self.adopt_bytes(id, &entry, &batches_in(&bytes, entry.base_offset..entry.end_offset))
+                                .await?
+                        }
+                        None => self.adopt_damage(id, entry.end_offset).await,
+                    }
+                }
+            }
+            if self.context.failure.is_set() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The journal says that the log was cut below what the checkpoint has of it.
+    async fn adopt_cut(&self, id: PartitionId, at: i64) -> io::Result<()> {
+        let log = self.context.partitions.borrow().get(&id).expect("an adopted log has its partition").log.clone();
+        truncation::end_segments(&self.context.io, &self.store.opened, &log, at).await?;
+        self.store.watched.touch(&log, &mut log.borrow_mut());
+        Ok(())
+    }
+
+    /// Damage counts from the durable end: what comes before it must have become durable.
+    async fn adopt_damage(&self, id: PartitionId, end: i64) {
+        self.context.journal.idle_or(&self.context.failure).await;
+        self.with_log(id, |log| {
+            let range = log.durable_end_offset()..end;
+            tracing::error!(partition = %id, ?range, "records of the journal are lost to damage");
+            log.mark_damaged(end);
+        });
+    }
+
+    /// Batch by batch, if they came from a journal with larger files than this one's.
+    async fn adopt_bytes(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
+        if bytes.len() <= self.context.largest_batch {
+            return self.adopt_whole(id, entry, bytes).await;
+        }
+        let mut position = 0;
+        for batch in batches(bytes) {
+            let batch = batch.expect("recovery hands on whole batches");
+            let (base_offset, end_offset) = (batch.base_offset(), batch.last_offset() + 1);
+            let part = bytes.slice(position..position + batch.total_size());
+            position += batch.total_size();
+            self.adopt_whole(id, &Entry { base_offset, end_offset, ..*entry }, &part).await?;
+        }
+        Ok(())
+    }
+
+    async fn adopt_whole(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
+        if !self.context.journal.has_room(bytes.len()) {
+            let failed = async {
+                drop(self.context.failure.wait().await);
+                Ok(())
+            };
+            futures_lite::future::or(self.context.journal.room_at_start(bytes.len()), failed).await?;
+        }
+        if !self.context.failure.is_set() {
+            self.with_log(id, |log| log.adopt(&self.context.journal, entry, bytes));
+        }
+        Ok(())
+    }
+
+    pub(in crate::shard) fn with_log(&self, id: PartitionId, act: impl FnOnce(&mut Log)) {
+        let partitions = self.context.partitions.borrow();
+        act(&mut partitions.get(&id).expect("an adopted log has its partition").log.borrow_mut());
+    }
+
+    pub(crate) fn journal_files_made(&self) -> usize {
+        self.context.journal.files_made()
+    }
+
+    pub(crate) fn take_free_files(&self, files: Vec<crate::io::File>) {
+        self.context.journal.add_free(files);
+    }
+}

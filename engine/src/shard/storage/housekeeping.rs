@@ -1,0 +1,639 @@
+//! What goes on after the acknowledgements: draining logs into segments, checkpoints, giving journal files and
+//! old segments back.
+//!
+//! Order is everything here: drain, flush, checkpoint, and only then are journal files used again. A full
+//! disk is not a failure: the journal keeps what it has, produce is refused, and it is tried again.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::LogStore;
+use super::dirty_logs::Watched;
+use super::disk_errors::{DiskHealth, LACK_PAUSE};
+use super::journal_bypass::PastJournal;
+use super::removal::Removal;
+use crate::io::buffer::trim_pool;
+use crate::io::fault::{DiskFault, Lack};
+use crate::io::local::Bell;
+use crate::io::{Class, Instant, Pace, TURN};
+use crate::limits::{
+    COPIES_FORWARD, DRAIN_BYTES, JOURNAL_FILES, POOL_TRIM_INTERVAL, PRODUCERS_FORGOTTEN_AT_ONCE, SEGMENTS_OF_IDLE_LOGS,
+    TAIL_BUFFERS_AT_ONCE,
+};
+use crate::log::PartitionId;
+use crate::log::maintenance::prune;
+use crate::log::partition::activity::Activity;
+use crate::log::partition::{SharedLog, drain};
+use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
+use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::shard::context::{ShardContext, logs};
+
+/// How often it is looked whether somebody has removed the journal, or the metadata log.
+pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// A log with less than this above its drained end is copied forward in the journal rather than drained:
+/// one write for many of them instead of two and a flush for each.
+const COPY_FORWARD_BYTES: usize = 16 << 10;
+/// Silent producers are looked for so often, or eight times in the time that makes them silent.
+const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
+/// Old files are removed for so long at a time: the journal takes what producers send meanwhile.
+const REMOVAL_TURN: Duration = Duration::from_millis(50);
+
+/// Drains logs to segments, writes checkpoints, and releases the files that a checkpoint makes obsolete.
+pub(crate) struct House {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    health: Rc<DiskHealth>,
+    past_journal: Rc<PastJournal>,
+    removal: Rc<Removal>,
+    /// Rings when there may be something to drain or to checkpoint.
+    bell: Bell,
+    /// Whether drains and checkpoints are under way.
+    is_busy: Cell<bool>,
+    /// Taken while one is written.
+    checkpoint: RefCell<Option<Checkpoint>>,
+    /// What the journal had written when the last checkpoint began.
+    checkpointed: Cell<u64>,
+    /// How many checkpoints have been begun, the number of the last one that is durable, and of the one that somebody waits for.
+    begun: Cell<u64>,
+    durable: Cell<u64>,
+    wanted: Cell<u64>,
+    /// The journal file that a start after the last checkpoint begins with: those before it may have been used again.
+    replay_from: Cell<u64>,
+    /// Bytes of the journal after which there must be a checkpoint, for a start holds them in memory.
+    most_replayed: u64,
+    /// Logs with files that they do not need any more, as old segments, or those that compaction has written anew: with the next
+    /// checkpoint these may go.
+    outdated: RefCell<Vec<SharedLog>>,
+    /// Those of them whose files go now.
+    leaving: RefCell<Vec<SharedLog>>,
+    /// When logs whose files are at fault are tried again.
+    broken_due: Cell<Instant>,
+}
+
+impl House {
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        health: &Rc<DiskHealth>,
+        past_journal: &Rc<PastJournal>,
+        removal: &Rc<Removal>,
+        checkpoint: Checkpoint,
+        most_replayed: u64,
+    ) -> House {
+        House {
+            context: context.clone(),
+            store: store.clone(),
+            health: health.clone(),
+            past_journal: past_journal.clone(),
+            removal: removal.clone(),
+            bell: Bell::default(),
+            is_busy: Cell::default(),
+            checkpoint: RefCell::new(Some(checkpoint)),
+            checkpointed: Cell::default(),
+            begun: Cell::default(),
+            durable: Cell::default(),
+            wanted: Cell::default(),
+            replay_from: Cell::default(),
+            most_replayed,
+            outdated: RefCell::default(),
+            leaving: RefCell::default(),
+            broken_due: Cell::default(),
+        }
+    }
+
+    /// Requests a housekeeping round without waiting for the timer.
+    pub(in crate::shard) fn wake(&self) {
+        self.bell.ring();
+    }
+
+    /// True while a housekeeping round drains logs, writes a checkpoint or deletes files.
+    pub(in crate::shard) fn is_busy(&self) -> bool {
+        self.is_busy.get()
+    }
+
+    /// Schedules the obsolete files of `logs` for deletion after the next checkpoint.
+    pub(in crate::shard) fn schedule_pruning(&self, logs: impl IntoIterator<Item = SharedLog>) {
+        self.outdated.borrow_mut().extend(logs);
+    }
+
+    /// Drains large logs at once and all of them when the journal fills, for ever.
+    pub(in crate::shard) async fn keep_house(self: &Rc<Self>) {
+        let (mut next_expiration, mut next_trim, mut next_look) =
+            (self.context.io.now(), self.context.io.now(), self.context.io.now());
+        loop {
+            let (seen, began) = (self.bell.rings(), self.context.io.now());
+            // What is on its way past the journal may wait for room in it.
+            if self.context.failure.is_set() || self.context.stopping.get() && self.past_journal.is_idle() {
+                return;
+            }
+            if self.context.io.now() >= next_look {
+                next_look = self.context.io.now() + LOOK_INTERVAL;
+                self.look_for_journal();
+            }
+            self.is_busy.set(true);
+            if self.context.io.now() >= next_expiration {
+                next_expiration = self.context.io.now() + self.forget_silent_producers();
+            }
+            // What a drain took of the next start's room would be missing there.
+            let has_kept_room = !self.health.is_disk_full() && !self.health.reserve().is_outgrown();
+            let has_room = has_kept_room || self.health.keep_reserve().await;
+            if has_room {
+                self.drain_large().await;
+                self.drain_for_memory().await;
+            } else {
+                self.context.io.sleep(LACK_PAUSE).await;
+            }
+            let old = self.forget_old_segments();
+            self.outdated.borrow_mut().extend(old);
+            let fills = self.past_journal.has_many_extents()
+                || self.context.journal.has_full_large_file()
+                || self.context.journal.files_in_use() > JOURNAL_FILES / 4
+                || self.context.journal.written_bytes() - self.checkpointed.get() > self.most_replayed;
+            let may_go = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
+            let is_wanted = self.durable.get() < self.wanted.get();
+            if (fills && has_room || may_go || is_wanted) && self.try_checkpoint(may_go).await {
+                // Removal gets as much time as the drains had, so that files go as fast as they come.
+                self.remove_outdated(self.context.io.now().since(began).max(REMOVAL_TURN)).await;
+            }
+            self.is_busy.set(false);
+            self.store.drained.ring();
+            self.tidy_memory(&mut next_trim).await;
+            futures_lite::future::or(self.bell.rung_since(seen), self.context.io.sleep(Duration::from_millis(500)))
+                .await;
+        }
+    }
+
+    /// Files that somebody has removed take writes as before, and are gone with this process.
+    fn look_for_journal(&self) {
+        let is_there =
+            self.context.journal.is_there() && self.checkpoint.borrow().as_ref().is_none_or(Checkpoint::is_there);
+        if !is_there {
+            self.context.failure.set("files of the journal were removed under this broker".to_owned());
+        }
+    }
+
+    /// Keeps to `producer.id.expiration.ms`; gives when to do so again.
+    fn forget_silent_producers(&self) -> Duration {
+        let image = self.context.image();
+        let expiration_ms = image.broker_values(&self.context.settings).number("producer.id.expiration.ms");
+        let expiration = Duration::from_millis(u64::try_from(expiration_ms).unwrap_or(u64::MAX));
+        match self.store.producers.forget_silent(expiration, PRODUCERS_FORGOTTEN_AT_ONCE) {
+            true => Duration::ZERO,
+            false => PRODUCER_EXPIRATION_CHECK.min(expiration / 8),
+        }
+    }
+
+    /// Whether a checkpoint is made, which `makes_room` if it lets old segments go.
+    async fn try_checkpoint(self: &Rc<Self>, makes_room: bool) -> bool {
+        let made = self.make_checkpoint(makes_room).await;
+        let is_made = made.is_ok();
+        match made {
+            Ok(drained) => self.health.judge("a write to a segment", drained).await,
+            Err(error) => self.health.judge("a checkpoint", Err(error)).await,
+        }
+        is_made
+    }
+
+    /// Completes when a checkpoint has the log as it is now; what it does not need any more goes afterwards.
+    pub(in crate::shard) async fn have_checkpointed(&self, log: &SharedLog) -> io::Result<()> {
+        let wanted = self.begun.get() + 1;
+        self.store.watched.touch(log, &mut log.borrow_mut());
+        self.wanted.set(wanted);
+        self.outdated.borrow_mut().push(log.clone());
+        self.bell.ring();
+        let written = self.store.drained.until(|| (self.durable.get() >= wanted).then_some(Ok(())));
+        futures_lite::future::or(written, async { Err(io::Error::other(self.context.failure.wait().await)) }).await
+    }
+
+    /// Logs forget the segments before their starts; gives those that did.
+    pub(in crate::shard) fn forget_old_segments(&self) -> Vec<SharedLog> {
+        let mut logs = self.store.watched.busy();
+        logs.retain(|log| {
+            let mut state = log.borrow_mut();
+            // Compaction is to find them as they were when it is over with them.
+            let bytes = if state.is_running(Activity::Compact) { None } else { state.forget_old_segments() };
+            let Some(bytes) = bytes else { return false };
+            // Somebody may have removed files of it when the last checkpoint looked, and then it had nothing to say.
+            self.store.watched.touch(log, &mut state);
+            self.context.io.stats().housekeeping.given_up_bytes.add(bytes);
+            true
+        });
+        logs
+    }
+
+    /// Logs that have forgotten segments whose files may still be there.
+    pub(super) fn leaving(&self) -> BTreeMap<PartitionId, SharedLog> {
+        let (outdated, leaving) = (self.outdated.borrow(), self.leaving.borrow());
+        outdated.iter().chain(leaving.iter()).map(|log| (log.borrow().id, log.clone())).collect()
+    }
+
+    /// Removes what the last checkpoint lets go, for so long; the next round goes on with the rest.
+    async fn remove_outdated(&self, turn: Duration) {
+        let (leaving, until) = (self.outdated.take(), self.context.io.now() + turn);
+        self.leaving.replace(leaving.clone());
+        for log in leaving {
+            if self.context.io.now() >= until || !self.remove_unknown_files(&log, until).await {
+                self.outdated.borrow_mut().push(log);
+            }
+        }
+        self.leaving.take();
+        if self.context.io.now() >= until {
+            self.bell.ring();
+        }
+    }
+
+    /// Removes the files that a log does not need any more, for one turn; housekeeping sees to what is left then.
+    pub(in crate::shard) async fn prune(&self, log: &SharedLog) {
+        if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TURN).await {
+            self.outdated.borrow_mut().push(log.clone());
+        }
+    }
+
+    /// Removes the files of segments that the log does not have any more; false if it is too early, or some are left at `until`.
+    /// What cannot be removed only takes room: it is tried again after the next start.
+    async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
+        self.store.opened.forget(log.borrow().id);
+        let bytes = log.borrow().unremoved_bytes();
+        let removed = prune::remove_unknown_files(&self.context.io, log, until).await;
+        if !matches!(removed, Ok(false)) {
+            log.borrow_mut().on_pruned(bytes);
+        }
+        // It may have forgotten what was behind a cut.
+        if log.borrow().is_changed() {
+            self.store.watched.touch(log, &mut log.borrow_mut());
+        }
+        self.store.drained.ring();
+        removed.unwrap_or_else(|error| {
+            let id = log.borrow().id;
+            tracing::warn!(partition = %id, "old segments could not be removed: {error}");
+            true
+        })
+    }
+
+    /// Removes the files that the start before has left behind.
+    pub(in crate::shard) async fn remove_leftovers(self: Rc<Self>) {
+        let pace = Pace::new(&self.context.io);
+        let all = logs(&self.context.partitions.borrow());
+        for log in all {
+            if self.context.is_over() {
+                return;
+            }
+            // A directory is read by the core itself, and the disk may be slow.
+            pace.spend(TURN).await;
+            self.prune(&log).await;
+        }
+    }
+
+    /// Drains the logs that have much to drain, a few at a time, and those that let nobody else open a transaction.
+    async fn drain_large(self: &Rc<Self>) {
+        let (is_due, is_full) = (self.broken_are_due(), self.store.producers.is_full_of_pinned());
+        let wants = |log: &SharedLog| {
+            let log = log.borrow();
+            let wants = log.undrained_bytes() >= DRAIN_BYTES || (is_full && log.holds_producers());
+            if log.is_broken() { is_due } else { wants }
+        };
+        let large: Vec<_> = self.store.watched.busy().into_iter().filter(wants).collect();
+        let result = self.drain_all(large).await;
+        self.health.judge("a write to a segment", result).await;
+    }
+
+    /// What a log has had in none for longer than a segment may last goes into one, for compaction and retention.
+    pub(in crate::shard) async fn drain_late(self: &Rc<Self>) {
+        let now_s = self.context.io.wall_clock_s();
+        let is_late = |log: &SharedLog| log.borrow().is_late_for_segment(now_s);
+        let late: Vec<SharedLog> = self.store.watched.busy().into_iter().filter(is_late).collect();
+        if !late.is_empty() && !self.health.is_disk_full() {
+            let result = self.drain_all(late).await;
+            // A stop may wait for it, when housekeeping has ended.
+            self.store.drained.ring();
+            self.health.judge("a write to a segment", result).await;
+        }
+    }
+
+    /// Drains the largest logs when too much memory is taken by what is in no segment yet.
+    async fn drain_for_memory(self: &Rc<Self>) {
+        if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
+            return;
+        }
+        let mut all = self.store.watched.busy();
+        all.retain(|log| !log.borrow().is_broken() && log.borrow().undrained_bytes() > 0);
+        all.sort_by_cached_key(|log| std::cmp::Reverse(log.borrow().undrained_bytes()));
+        let mut left = self.store.tails.undrained_total().waiting();
+        let few = all.iter().take_while(|log| {
+            let is_needed = left > self.store.tails.undrained_limit() / 4;
+            left = left.saturating_sub(log.borrow().undrained_bytes());
+            is_needed
+        });
+        let few = few.count();
+        all.truncate(few);
+        let result = self.drain_all(all).await;
+        self.health.judge("a write to a segment", result).await;
+    }
+
+    /// Lets go of memory that nobody has a use for.
+    async fn tidy_memory(&self, next_trim: &mut Instant) {
+        if self.removal.take_deletion_flag() && !planted!(RemovedTopicKeepsTail) {
+            self.store.watched.forget_gone();
+            self.store.tails.forget_gone_tails().await;
+        }
+        self.store.tails.evict_all().await;
+        if self.context.io.now() >= *next_trim {
+            *next_trim = self.context.io.now() + POOL_TRIM_INTERVAL;
+            trim_pool();
+        }
+    }
+
+    /// Whether it is time to try again what a file's fault kept from its segment.
+    fn broken_are_due(&self) -> bool {
+        let is_due = self.context.io.now() >= self.broken_due.get();
+        if is_due {
+            self.broken_due.set(self.context.io.now() + LACK_PAUSE);
+        }
+        is_due
+    }
+
+    /// Drains these logs, a few at a time; the first error that is not a log's own is the result.
+    async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
+        let drain = |this: Rc<Self>, log: SharedLog| async move {
+            let result = drain::drain(&this.context.io, &log, &this.store.places).await;
+            this.store.tails.evict(TAIL_BUFFERS_AT_ONCE);
+            this.give_up_old(&log, None);
+            this.health.judge_log(&log, result)
+        };
+        self.on_each(list, self.store.descriptors.drains, drain).await.map(drop)
+    }
+
+    /// Does `work` with each log, at most `at_once` at a time, and gives the results in the list's order. With an
+    /// error, the first of them, but not before all have ended.
+    async fn on_each<T, F>(
+        self: &Rc<Self>,
+        list: Vec<SharedLog>,
+        at_once: usize,
+        work: impl Fn(Rc<Self>, SharedLog) -> F,
+    ) -> io::Result<Vec<T>>
+    where
+        T: 'static,
+        F: Future<Output = io::Result<T>> + 'static,
+    {
+        let (ended, running) = (Bell::default(), Rc::new(Cell::new(0)));
+        let results = Rc::new(RefCell::new(BTreeMap::new()));
+        for (index, log) in list.into_iter().enumerate() {
+            ended.until(|| (running.get() < at_once).then_some(())).await;
+            running.set(running.get() + 1);
+            let task = work(self.clone(), log);
+            let (ended, running, results) = (ended.clone(), running.clone(), results.clone());
+            self.context.io.spawn(Class::Background, async move {
+                let result = task.await;
+                results.borrow_mut().insert(index, result);
+                running.set(running.get() - 1);
+                ended.ring();
+            });
+        }
+        ended.until(|| (running.get() == 0).then_some(())).await;
+        results.take().into_values().collect()
+    }
+
+    /// Brings every log past the files before the current one, says so durably, and gives them back. A full disk may keep logs
+    /// in their files; the checkpoint is written all the same, for it lets old segments go, which makes room.
+    ///
+    /// Gives what has kept logs in their files.
+    async fn make_checkpoint(self: &Rc<Self>, makes_room: bool) -> io::Result<io::Result<()>> {
+        let target = self.context.journal.current_file_sequence();
+        let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
+        let late: Vec<_> = self.store.watched.busy().into_iter().filter(behind).collect();
+        self.context.journal.keep_for_copies(self.store.tails.undrained_total().broken());
+        let mut tired = 0;
+        let mut is_copied = |log: &SharedLog| {
+            let log = log.borrow();
+            let is_small = log.undrained_bytes() < COPY_FORWARD_BYTES;
+            let is_tired = is_small && log.copies() >= COPIES_FORWARD && tired < SEGMENTS_OF_IDLE_LOGS;
+            tired += usize::from(is_tired);
+            log.is_broken() || is_small && !is_tired
+        };
+        let (small, large): (Vec<_>, Vec<_>) = late.into_iter().partition(|log| is_copied(log));
+        let mut drained = self.drain_all(large).await;
+        let rest = self.copy_forward(small, target).await;
+        if drained.is_ok() {
+            drained = self.drain_all(rest).await;
+        }
+        let drained = match drained {
+            Err(error) if DiskFault::lack(&error) != Some(Lack::Space) => return Err(error),
+            drained => drained,
+        };
+        if planted!(RecycleBeforeSegmentFlush) {
+            self.context.journal.release_before(target);
+        }
+        let replay_from = self.oldest_needed_file().map_or(target, |oldest| oldest.min(target));
+        let written = self.write_checkpoint(replay_from).await;
+        let lacks_space = written.as_ref().is_err_and(|error| DiskFault::lack(error) == Some(Lack::Space));
+        match lacks_space && makes_room && self.health.reserve().lend().await? {
+            true => self.write_checkpoint(replay_from).await?,
+            false => written?,
+        }
+        self.context.journal.release_before(replay_from);
+        Ok(drained)
+    }
+
+    /// The oldest journal file that holds something which is in no segment: also of groups that were in flight when
+    /// the logs were looked at, and of logs that have grown since.
+    fn oldest_needed_file(&self) -> Option<u64> {
+        let logs = self.store.watched.busy();
+        let needed = logs.iter().filter_map(|log| log.borrow().oldest_journal_file());
+        needed.chain(self.context.journal.oldest_unsettled_file()).min()
+    }
+
+    /// Puts what small logs have in old files into the journal once more; gives back those for which there
+    /// was no room.
+    async fn copy_forward(&self, small: Vec<SharedLog>, target: u64) -> Vec<SharedLog> {
+        let mut without_room = Vec::new();
+        // More than that would be copied again and again where many logs get a little all the time.
+        let mut left = self.context.journal.file_bytes() as usize;
+        for log in small {
+            let (chunks, cut) = (log.borrow().chunks_before_file(target), log.borrow().cut_number());
+            let mut copied = true;
+            for chunk in chunks {
+                let is_too_much = chunk.bytes.len() > left && !log.borrow().is_broken();
+                copied = copied && !is_too_much && self.has_room_to_copy(&log, chunk.bytes.len()).await;
+                // What was cut off meanwhile does not come back.
+                if copied && log.borrow().cut_number() == cut {
+                    log.borrow_mut().copy_forward(&self.context.journal, &chunk);
+                    left = left.saturating_sub(chunk.bytes.len());
+                }
+            }
+            if !copied {
+                without_room.push(log);
+            }
+        }
+        // With nothing in flight the bug would have nothing to be ahead of.
+        if !planted!(SnapshotHoldsCutOffBatch) {
+            self.context.journal.idle_or(&self.context.failure).await;
+        }
+        without_room
+    }
+
+    /// Whether a log's bytes can be put into the journal once more. What finds no segment is worth a wait and files of its
+    /// own: without its copy no later file could ever be used again.
+    async fn has_room_to_copy(&self, log: &SharedLog, len: usize) -> bool {
+        if !log.borrow().is_broken() || planted!(UnwritablePartitionPinsJournal) {
+            let failed = async {
+                self.context.failure.wait().await;
+                false
+            };
+            return futures_lite::future::or(failed, self.context.journal.has_room_soon(len)).await;
+        }
+        let room = async {
+            self.context.journal.room_for_copy(len).await;
+            true
+        };
+        let late = async {
+            self.context.io.sleep(LACK_PAUSE).await;
+            false
+        };
+        futures_lite::future::or(room, late).await
+    }
+
+    /// Flushes what was drained and writes a frame that says so. `replay_from` is the first journal file that
+    /// a replay then needs.
+    pub(crate) async fn write_checkpoint(self: &Rc<Self>, replay_from: u64) -> io::Result<()> {
+        let mut checkpoint = self.checkpoint.borrow_mut().take().expect("one checkpoint is written at a time");
+        let began = self.context.io.now();
+        let result = self.write_checkpoint_to(&mut checkpoint, replay_from).await;
+        if result.is_ok() {
+            self.context.io.stats().housekeeping.checkpoints.record(self.context.io.now().since(began));
+            self.health.reserve().expect_checkpoint(checkpoint.snapshot_bytes());
+        } else {
+            // What the logs think is written down may not be: the next one holds them all, in files of its own.
+            checkpoint.begin_anew();
+        }
+        *self.checkpoint.borrow_mut() = Some(checkpoint);
+        result
+    }
+
+    async fn write_checkpoint_to(self: &Rc<Self>, checkpoint: &mut Checkpoint, replay_from: u64) -> io::Result<()> {
+        assert!(replay_from >= self.replay_from.get(), "a checkpoint needs no file that was given back");
+        // Of now: what begins a file meanwhile is replayed all the same, but a start that looked for it in vain would take it
+        // for lost.
+        let is_end = replay_from > self.context.journal.current_file_sequence();
+        let all = checkpoint.wants_snapshot();
+        self.begun.update(|begun| begun + 1);
+        let written = self.context.journal.written_bytes();
+        let removed = self.removal.uncheckpointed();
+        let changed = if all { logs(&self.context.partitions.borrow()) } else { self.store.watched.changed() };
+        let (mut records, mut open) = (Vec::with_capacity(changed.len()), Vec::new());
+        let pace = Pace::new(&self.context.io);
+        for log in &changed {
+            pace.spend(1).await;
+            assert!(!Watched::misses(&log.borrow()), "{}: the next checkpoint would not have it", log.borrow().id);
+            match drain::flushed(log, all) {
+                Some(record) => records.push(record),
+                None => open.push(log.clone()),
+            }
+        }
+        let flush = |this: Rc<Self>, log| async move { this.flush(&log, all).await };
+        records.extend(self.on_each(open, self.store.descriptors.flushes, flush).await?);
+        // Another task's flush of one of these segments may have failed meanwhile. Then ours was a retry, and proves nothing.
+        if self.context.failure.is_set() {
+            return Err(io::Error::other("the disk has failed"));
+        }
+        let start = ReplayStart {
+            journal: self.context.journal.id(),
+            file_sequence: replay_from,
+            last_sequence: self.context.journal.last_sequence(),
+            is_end,
+            clock_s: self.context.steady_clock.right_s(),
+        };
+        if all {
+            checkpoint.write_snapshot(start, records.iter()).await?;
+        } else {
+            checkpoint.write_changes(start, records.iter(), &removed).await?;
+        }
+        self.removal.mark_checkpointed(removed.len());
+        changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
+        self.store.watched.on_checkpoint();
+        self.checkpointed.set(written);
+        self.durable.set(self.begun.get());
+        self.replay_from.set(replay_from);
+        Ok(())
+    }
+
+    async fn flush(&self, log: &SharedLog, whole: bool) -> io::Result<LogRecord> {
+        loop {
+            let seen = self.store.drained.rings();
+            let flushed = drain::flush(&self.context.io, log, whole).await;
+            if let Some(record) = self.health.fail_at_once("a checkpoint", flushed)? {
+                self.store.drained.ring();
+                return Ok(record);
+            }
+            self.store.drained.rung_since(seen).await;
+        }
+    }
+
+    pub(in crate::shard) async fn stop_cleanly(self: &Rc<Self>) -> io::Result<()> {
+        self.look_for_journal();
+        if self.context.failure.is_set() {
+            return Err(io::Error::other("the disk has failed"));
+        }
+        let busy = self.store.watched.busy();
+        for log in &busy {
+            // Somebody may be removing its old files, or cutting it, which puts a part of it into the journal again.
+            let is_free = self
+                .store
+                .drained
+                .until(|| (!log.borrow().is_draining() && !log.borrow().is_being_cut()).then_some(()));
+            futures_lite::future::or(is_free, async { drop(self.context.failure.wait().await) }).await;
+        }
+        self.drain_all(busy).await?;
+        self.context.journal.idle_or(&self.context.failure).await;
+        if self.oldest_needed_file().is_some() {
+            return Err(io::Error::other("some records are in the journal alone"));
+        }
+        let trim = |this: Rc<Self>, log: SharedLog| async move { drain::trim(&log, &this.store.places).await };
+        let open = logs(&self.context.partitions.borrow()).into_iter().filter(|log| log.borrow().has_open_segment());
+        self.on_each(open.collect(), self.store.descriptors.flushes, trim).await?;
+        self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
+    }
+
+    /// Waits until the journal has room, for what is written on a full disk too; false if the time is over, or the disk has
+    /// failed.
+    pub(in crate::shard) async fn wait_for_room(&self, len: usize, deadline: Instant) -> bool {
+        self.bell.ring();
+        let room = async {
+            self.context.journal.room(len).await;
+            true
+        };
+        let late = async {
+            self.context.io.sleep_until(deadline).await;
+            false
+        };
+        let failed = async {
+            self.context.failure.wait().await;
+            false
+        };
+        or(room, or(late, failed)).await
+    }
+
+    /// Lets a log begin where its topic's rules say; what cannot be said now is tried again later.
+    pub(in crate::shard) fn give_up_old(&self, log: &SharedLog, now_ms: Option<i64>) {
+        let mut state = log.borrow_mut();
+        if state.is_deleted() {
+            return;
+        }
+        let start = state.start_to_keep(now_ms).filter(|_| self.context.takes_log_starts());
+        if let Some(start) = start {
+            tracing::debug!(partition = %state.id, start, "records are given up");
+            state.advance_start(&self.context.journal, start);
+        }
+        if state.is_changed() {
+            self.store.watched.touch(log, &mut state);
+        }
+    }
+
+    pub(crate) fn checkpoint_generation(&self) -> u64 {
+        self.checkpoint.borrow().as_ref().map_or(0, Checkpoint::generation)
+    }
+}

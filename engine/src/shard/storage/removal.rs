@@ -1,0 +1,217 @@
+//! Partitions that are gone, and their files.
+//!
+//! A log is dropped from memory first; then its directory gets a name that no topic can have, so that its own is free
+//! at once; when that is on stable storage, the change of topics is answered. The files are unlinked after it, which
+//! for many or large ones takes seconds. The invariant: what a crash leaves under such a name the next start removes.
+//!
+//! In a cluster the metadata wait for that only so long, but for a new topic of the same name: a broker whose disk hangs has to learn
+//! what it leads, in order to hand that over.
+//!
+//! A directory that cannot be renamed or unlinked costs itself alone: it stays until a start can remove it, and a new topic
+//! of that name has another one (see [`directory`]).
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::LogStore;
+use crate::io::fault::{DiskFault, Lack, despite_lacks};
+use crate::io::local::Bell;
+use crate::io::{Class, Io};
+use crate::log::PartitionId;
+use crate::log::partition::{SharedLog, directory};
+use crate::metadata::image::Topic;
+use crate::protocol::Uuid;
+use crate::shard::context::ShardContext;
+
+/// What a directory's name begins with while it is being removed.
+pub(crate) const DOOMED: &str = "@doomed-";
+
+/// So many batches that are in memory are dropped in one turn.
+const CHUNKS_AT_ONCE: usize = 10_000;
+
+/// What is left to do for partitions that are gone.
+pub(crate) struct Removal {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    /// Those that the checkpoint still names.
+    removed: RefCell<Vec<PartitionId>>,
+    /// Whether the tail cache may hold something of some.
+    has_gone: Cell<bool>,
+    /// Names of topics whose directories are being renamed.
+    leaving: RefCell<BTreeSet<String>>,
+    left: Bell,
+    /// Directories to be unlinked.
+    doomed: RefCell<VecDeque<PathBuf>>,
+    bell: Bell,
+}
+
+impl Removal {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>) -> Removal {
+        Removal {
+            context: context.clone(),
+            store: store.clone(),
+            removed: RefCell::default(),
+            has_gone: Cell::default(),
+            leaving: RefCell::default(),
+            left: Bell::default(),
+            doomed: RefCell::default(),
+            bell: Bell::default(),
+        }
+    }
+
+    /// The deleted partitions that the next checkpoint must record, oldest first.
+    pub(super) fn uncheckpointed(&self) -> Vec<PartitionId> {
+        self.removed.borrow().clone()
+    }
+
+    /// Forgets the first `count` entries of [`Self::uncheckpointed`], which a durable checkpoint now records.
+    pub(super) fn mark_checkpointed(&self, count: usize) {
+        self.removed.borrow_mut().drain(..count);
+    }
+
+    /// True if a partition was deleted since the last call. The tail cache may still hold its batches.
+    pub(super) fn take_deletion_flag(&self) -> bool {
+        self.has_gone.take()
+    }
+
+    /// Renames the directories of `logs`, which belong to the deleted `topics`, and queues them for deletion.
+    ///
+    /// With a `max_wait`, the renames continue in the background after that time, and an error fails the shard.
+    pub(in crate::shard) async fn remove_logs(
+        self: &Rc<Self>,
+        topics: &[Uuid],
+        logs: Vec<(PartitionId, SharedLog)>,
+        max_wait: Option<Duration>,
+    ) -> io::Result<()> {
+        let Some(max_wait) = max_wait else { return self.set_all_aside(logs).await };
+        let (this, image) = (self.clone(), self.context.image());
+        let names: Vec<String> = topics.iter().filter_map(|id| Some(image.topics.get(id)?.name.clone())).collect();
+        let is_stuck = !self.leaving.borrow().is_empty();
+        self.leaving.borrow_mut().extend(names.clone());
+        self.context.io.spawn(Class::Foreground, async move {
+            match this.set_all_aside(logs).await {
+                Ok(()) => names.iter().for_each(|name| drop(this.leaving.borrow_mut().take(name))),
+                Err(error) => this.context.failure.set(format!("the removal of a topic failed on disk: {error}")),
+            }
+            this.left.ring();
+        });
+        if !is_stuck {
+            let left = self.left.until(|| self.leaving.borrow().is_empty().then_some(()));
+            or(left, self.context.io.sleep(max_wait)).await;
+        }
+        Ok(())
+    }
+
+    /// Completes when no directory of a removed topic has the name of one of these.
+    pub(in crate::shard) async fn names_are_free(&self, topics: impl Iterator<Item = &Arc<Topic>>) -> io::Result<()> {
+        for topic in topics {
+            let is_free = || (!self.leaving.borrow().contains(&topic.name)).then_some(Ok(()));
+            or(self.left.until(is_free), async { Err(io::Error::other(self.context.failure.wait().await)) }).await?;
+        }
+        Ok(())
+    }
+
+    async fn set_all_aside(&self, logs: Vec<(PartitionId, SharedLog)>) -> io::Result<()> {
+        let (mut doomed, mut changed) = (Vec::with_capacity(logs.len()), BTreeSet::new());
+        for (id, log) in logs {
+            loop {
+                // The trim of its segment may begin between two turns.
+                self.store.drained.until(|| (!log.borrow().is_draining()).then_some(())).await;
+                if !log.borrow_mut().drop_chunks(CHUNKS_AT_ONCE) {
+                    break;
+                }
+                self.context.io.yield_now().await;
+            }
+            self.store.opened.forget(id);
+            self.removed.borrow_mut().push(id);
+            self.has_gone.set(true);
+            if !self.despite_lacks(async || directory::is_logs_own(&self.context.io, &log).await).await? {
+                continue;
+            }
+            let dir = log.borrow().dir().to_path_buf();
+            let renamed = dir.with_file_name(format!("{id}-delete"));
+            match self.despite_lacks(async || set_aside(&self.context.io, &dir, &renamed).await).await {
+                Ok(is_there) => {
+                    changed.insert(dir.parent().expect("a partition's directory is in a data directory").to_owned());
+                    doomed.extend(is_there.then_some(renamed));
+                }
+                Err(error) if planted!(StuckDirectoryIsDiskFailure) => return Err(error),
+                Err(error) => tell_left(&dir, &error),
+            }
+        }
+        if !changed.is_empty() {
+            for data_dir in &changed {
+                self.despite_lacks(async || self.context.io.sync_dir(data_dir).await).await?;
+            }
+            if planted!(ChangeWaitsForUnlinks) {
+                for dir in std::mem::take(&mut doomed) {
+                    directory::remove(&self.context.io, &dir).await?;
+                }
+            }
+            self.doomed.borrow_mut().extend(doomed);
+            self.bell.ring();
+        }
+        Ok(())
+    }
+
+    /// Unlinks what has been renamed, for ever. What cannot be unlinked only takes room: it is tried again at the next
+    /// start.
+    pub(in crate::shard) async fn unlink_doomed(self: Rc<Self>) {
+        loop {
+            let dir: PathBuf = self.bell.until(|| self.doomed.borrow_mut().pop_front()).await;
+            if let Err(error) = self.despite_lacks(async || directory::remove(&self.context.io, &dir).await).await {
+                tell_left(&dir, &error);
+            }
+        }
+    }
+
+    /// See [`fault::despite_lacks`].
+    async fn despite_lacks<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+        despite_lacks(&self.context.io, "the removal of a partition", work).await
+    }
+}
+
+fn tell_left(dir: &Path, error: &io::Error) {
+    tracing::warn!("{} could not be removed ({error}): the next start tries it again", dir.display());
+}
+
+/// Gives a partition's directory a name that no topic can have, so that its own is free at once; gives whether it is still
+/// there. On a full disk there may be no room for another name, and it goes on the spot, which makes room.
+async fn set_aside(io: &Io, dir: &Path, doomed: &Path) -> io::Result<bool> {
+    match io.rename(dir, doomed).await {
+        Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => directory::remove(io, dir).await.map(|()| false),
+        renamed => renamed.map(|()| true),
+    }
+}
+
+/// Renames a partition's directory, so that its name is free at once, and removes what is in it.
+pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
+    // One that could not be removed may still have any name that says more. A topic's can be as long as names may be.
+    let doomed = data_dir.join(format!("{DOOMED}{:016x}", io.random_u64()));
+    match set_aside(io, dir, &doomed).await? {
+        true => finish(io, data_dir, &doomed).await,
+        false => io.sync_dir(data_dir).await,
+    }
+}
+
+/// Removes what has been renamed. Its name may not be on stable storage: a part of its files is not to come back under the
+/// old one.
+pub(crate) async fn finish(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
+    io.sync_dir(data_dir).await?;
+    directory::remove(io, dir).await
+}
+
+/// Removes a directory and the files in it; it holds no directories.
+pub(crate) async fn remove_dir_with_files(io: &Io, dir: &Path) -> io::Result<()> {
+    for entry in io.read_dir(dir).await? {
+        io.remove_file(&dir.join(entry.name)).await?;
+    }
+    io.remove_dir(dir).await
+}

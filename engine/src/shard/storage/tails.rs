@@ -1,0 +1,127 @@
+//! The newest batches of all logs, in memory: what is in no segment yet, and what readers may want again.
+//!
+//! Invariant: what is in no segment stays; of the rest as much goes as is more than the cache may hold.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use crate::accounts::{Accounts, Class as Memory, Reservation};
+use crate::limits::{IDLE_PART_OF_TAILS, TAIL_BUFFERS_AT_ONCE};
+use crate::log::PartitionId;
+use crate::log::partition::tail_cache::TailCache;
+use crate::log::partition::undrained::UndrainedTotal;
+use crate::shard::context::ShardContext;
+
+/// Chunks of the cache that are looked at between two turns of others.
+const CHUNKS_AT_ONCE: usize = 10_000;
+
+/// Keeps the tail cache within its memory budget and counts the bytes that are not yet drained to segments.
+pub(crate) struct Tails {
+    context: Rc<ShardContext>,
+    cache: RefCell<TailCache>,
+    /// Bytes of all logs that are in no segment yet; with [`Tails::most_undrained`] of them appends wait.
+    undrained: UndrainedTotal,
+    most_undrained: usize,
+    /// What the accounts are told: what is in no segment yet, and the rest of the cache.
+    held: RefCell<[Reservation; 2]>,
+}
+
+impl Tails {
+    pub(crate) fn new(context: &Rc<ShardContext>) -> Tails {
+        Tails {
+            context: context.clone(),
+            cache: RefCell::new(TailCache::new(of_tails(&context.accounts))),
+            undrained: UndrainedTotal::default(),
+            most_undrained: context.accounts.limit(Memory::Undrained),
+            held: RefCell::new([Memory::Undrained, Memory::TailCache].map(|class| context.accounts.nothing(class))),
+        }
+    }
+
+    /// The byte counts of records that are not yet in a segment, summed over all logs.
+    pub(in crate::shard) fn undrained_total(&self) -> &UndrainedTotal {
+        &self.undrained
+    }
+
+    /// The number of undrained bytes at which appends start to wait.
+    pub(in crate::shard) fn undrained_limit(&self) -> usize {
+        self.most_undrained
+    }
+
+    /// The memory that the tail cache holds, in bytes.
+    pub(in crate::shard) fn cached_bytes(&self) -> usize {
+        self.cache.borrow().bytes()
+    }
+
+    /// Adds a durable buffer to the cache. `ends` lists the partition and end offset of each entry in the buffer.
+    pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
+        self.cache.borrow_mut().note(buffer, ends);
+    }
+
+    /// Lets tails go that are more than the cache may hold, looking at `most` buffers.
+    pub(in crate::shard) fn evict(&self, most: usize) {
+        let partitions = self.context.partitions.borrow();
+        let mut cache = self.cache.borrow_mut();
+        cache.set_budget(of_tails(&self.context.accounts));
+        let evicted = cache.evict(most, |id| partitions.get(&id).map(|partition| partition.log.clone()));
+        self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
+        drop(cache);
+        self.count_tails();
+    }
+
+    /// As [`Tails::evict`], of all of them, a few at a time.
+    pub(super) async fn evict_all(&self) {
+        let mut left = self.cache.borrow().len();
+        while left > 0 {
+            self.evict(TAIL_BUFFERS_AT_ONCE);
+            left = left.saturating_sub(TAIL_BUFFERS_AT_ONCE);
+            if self.cache.borrow().is_within_budget() {
+                return;
+            }
+            self.context.io.yield_now().await;
+        }
+        self.count_tails();
+    }
+
+    /// Forgets what the cache holds of partitions that are gone, a few at a time.
+    pub(super) async fn forget_gone_tails(&self) {
+        let mut from = Some(0);
+        while let Some(next) = from {
+            from = {
+                let partitions = self.context.partitions.borrow();
+                let is_gone = |id| !partitions.contains_key(&id);
+                self.cache.borrow_mut().forget_gone(next, CHUNKS_AT_ONCE, is_gone)
+            };
+            self.context.io.yield_now().await;
+        }
+    }
+
+    /// Tells the accounts what the tails hold. They are bounded elsewhere: appends wait and the cache evicts.
+    fn count_tails(&self) {
+        let undrained = self.undrained.bytes();
+        let [of_undrained, of_cache] = &mut *self.held.borrow_mut();
+        of_undrained.hold(undrained + self.undrained.direct());
+        of_cache.hold(self.cache.borrow().bytes().saturating_sub(undrained));
+    }
+
+    /// Whether there is memory for what is in no segment yet. Logs whose segment cannot be written may take the
+    /// tail cache's besides.
+    pub(in crate::shard) fn has_memory(&self) -> bool {
+        let undrained = self.undrained();
+        undrained < self.most_undrained || undrained == 0
+    }
+
+    /// Bytes that count against [`Tails::has_memory`].
+    pub(super) fn undrained(&self) -> usize {
+        let beyond_cache = self.undrained.broken().saturating_sub(self.context.accounts.limit(Memory::TailCache));
+        self.undrained.waiting() + self.undrained.direct() + beyond_cache
+    }
+}
+
+/// What tails may take: their own share, what is in no segment included, and a part of what others leave idle, up to as much
+/// again: where a core has less memory than the least, only tails get smaller, and the others' shares say nothing.
+fn of_tails(accounts: &Accounts) -> usize {
+    let own = accounts.limit(Memory::TailCache);
+    own + accounts.limit(Memory::Undrained) + (accounts.idle_bytes() / IDLE_PART_OF_TAILS).min(own)
+}

@@ -1,0 +1,70 @@
+//! The calls that a service may make to the shard that owns it.
+//!
+//! A service normally calls only lower services. The two traits here are the exceptions, because request dispatch and
+//! replication themselves depend on the services.
+
+use std::rc::{Rc, Weak};
+
+use super::message::{DiskReply, DiskRequest, Reply, Request};
+use super::partition::Partition;
+use crate::io::local;
+use crate::log::PartitionId;
+use crate::metadata::MetadataImage;
+
+/// Sends requests to shards of this broker and of other brokers.
+pub(crate) trait RequestRouter {
+    /// Sends `request` to a shard of this broker, which may be the calling shard.
+    fn ask(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply>;
+
+    /// Sends `request` to the partition's leader. If no reply arrives, the request may still have been executed.
+    fn ask_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply>;
+
+    /// Sends `request` to the shard that owns the partition on another broker. Panics on a single-node broker.
+    fn ask_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply>;
+
+    /// Returns the broker id and shard number of the partition's leader.
+    fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
+}
+
+/// Reports the outcome of a service's own appends to replication. Has no effect on a single-node broker.
+pub(crate) trait ReplicaEvents {
+    /// Schedules the newly appended records of `partition` for sending to its followers.
+    fn tell_followers(&self, partition: &Partition);
+
+    /// Reports that the local disk prevented an append, so that another replica can take over as leader.
+    /// The caller must not hold a borrow of the partitions.
+    fn note_hindered(&self, id: PartitionId);
+}
+
+/// A service's reference to one of the traits above. The reference is weak because the shard owns the service.
+pub(crate) struct Upcall<T: ?Sized>(Weak<T>);
+
+impl<T: ?Sized> Upcall<T> {
+    pub(super) fn new(target: Weak<T>) -> Upcall<T> {
+        Upcall(target)
+    }
+
+    /// Returns the target. The shard's own tasks keep the target alive for as long as the core runs any task.
+    ///
+    /// # Panics
+    /// If called while the shard is being constructed or dropped.
+    pub(super) fn get(&self) -> Rc<T> {
+        self.0.upgrade().expect("a shard outlives the tasks of its services")
+    }
+}
+
+impl<T: ?Sized> Clone for Upcall<T> {
+    fn clone(&self) -> Upcall<T> {
+        Upcall(self.0.clone())
+    }
+}
+
+impl Upcall<dyn RequestRouter> {
+    /// Sends a disk quota request to a shard of this broker. Returns [`DiskReply::Taken`] if no reply arrives.
+    pub(super) async fn ask_of_disk(&self, shard: usize, request: DiskRequest) -> DiskReply {
+        match self.get().ask(shard, Request::Disk(request)).await {
+            Some(Reply::Disk(reply)) => reply,
+            _ => DiskReply::Taken,
+        }
+    }
+}

@@ -12,6 +12,7 @@ pub(crate) mod fault;
 pub mod local;
 pub mod mailbox;
 mod pace;
+mod rate_limiter;
 mod ring;
 pub mod sim;
 mod tls;
@@ -32,6 +33,7 @@ use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
 
 pub use pace::{BYTES_COPIED_PER_COST, BYTES_PER_COST, MeasuredPace, Pace, Ration, TURN};
+pub(crate) use rate_limiter::RateLimiter;
 
 /// Milliseconds since 1970 in whole seconds, rounded up; at least 1.
 pub(crate) fn seconds(wall_clock_ms: i64) -> u32 {

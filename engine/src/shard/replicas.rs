@@ -22,7 +22,7 @@ use super::message::owner;
 use super::partition::Partition;
 use crate::controller::sessions::Timing;
 use crate::io::local::Bell;
-use crate::io::{Instant, Io, Pace};
+use crate::io::{Instant, Io, Pace, RateLimiter};
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::{CompactionBounds, Log, PartitionId};
@@ -32,7 +32,7 @@ use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::replication::contacts::Contacts;
 use crate::replication::{LogView, Metadata, Patience, Process, Replica};
-use leader::{Outlet, Passed};
+use leader::Outlet;
 use links::{Link, Upstream};
 use log_reset::Mending;
 use throttles::{ThrottledReplicas, Throttles};
@@ -61,7 +61,7 @@ pub(crate) struct Cluster {
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_bell: Bell,
     /// For replicas that this broker throttles as their leader.
-    throttled: Cell<Passed>,
+    throttled: Cell<RateLimiter>,
     throttled_replicas: RefCell<ThrottledReplicas>,
 }
 

@@ -15,7 +15,7 @@ use futures_lite::future::or;
 
 use crate::io::fault::{DiskFault, Lack};
 use crate::io::local::Bell;
-use crate::io::{Instant, Pace};
+use crate::io::{Instant, Pace, RateLimiter};
 use crate::log::PartitionId;
 use crate::log::maintenance::relocation::{Means, Moved, Relocation, copy_name, remove_copy};
 use crate::log::partition::SharedLog;
@@ -288,7 +288,7 @@ impl Moves {
         id: PartitionId,
         (number, to): (u64, usize),
     ) -> io::Result<()> {
-        let (began, mut bytes, mut waits) = (self.context.io.now(), 0, 0);
+        let (mut limiter, mut waits) = (RateLimiter::new(self.context.io.now()), 0);
         while !self.context.is_over() {
             let copied = relocation.copy_next().await?;
             if !self.is_wanted(id, number) || log.borrow().is_deleted() {
@@ -309,14 +309,14 @@ impl Moves {
             // Producers and other cores' moves fill that disk too.
             let lacking = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
             self.store.data_dirs.check_room(&self.context.io, to, lacking, self.max_disk).await?;
-            bytes += copied;
-            self.keep_to_move_rate(began, bytes).await;
+            limiter.record(copied);
+            self.keep_to_move_rate(&limiter).await;
         }
         Ok(())
     }
 
     /// Keeps to `replica.alter.log.dirs.io.max.bytes.per.second`.
-    async fn keep_to_move_rate(&self, began: Instant, bytes: u64) {
+    async fn keep_to_move_rate(&self, limiter: &RateLimiter) {
         let (seen, latest) = (self.bell.rings(), self.context.io.now() + RETRY);
         self.context.io.yield_now().await;
         while self.bell.rings() == seen && self.context.io.now() < latest {
@@ -325,8 +325,8 @@ impl Moves {
                 .image()
                 .broker_values(&self.context.settings)
                 .number("replica.alter.log.dirs.io.max.bytes.per.second");
-            let due = Duration::from_secs_f64(bytes as f64 / (rate as f64 / self.context.shards as f64).max(1.0));
-            match due.saturating_sub(self.context.io.now().since(began)).min(RATE_IS_READ_EVERY) {
+            let due = limiter.ready_at(rate as f64 / self.context.shards as f64);
+            match due.since(self.context.io.now()).min(RATE_IS_READ_EVERY) {
                 Duration::ZERO => break,
                 wait => or(self.context.io.sleep(wait), self.bell.rung_since(seen)).await,
             }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::{Instant, Io, Pace, seconds};
+use crate::io::{Pace, RateLimiter, seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
 use crate::log::maintenance::scrub::{self, Looked};
@@ -75,14 +75,14 @@ impl Scrubber {
         let first = self.context.io.random_u64() as usize % all.len().max(1);
         all.rotate_left(first);
         let rate = SCRUB_BYTES_PER_SECOND.max(2 * size / interval.as_secs().max(1));
-        let mut pass = Pass { began: self.context.io.now(), bytes: 0, rate };
+        let mut limiter = RateLimiter::new(self.context.io.now());
         for id in all {
             pace.spend(1).await;
             if self.context.is_over() {
                 break;
             }
             let Some(log) = log_of(&id) else { continue };
-            let found = self.scrub_log(&log, &mut pass).await;
+            let found = self.scrub_log(&log, &mut limiter, rate).await;
             if found.is_empty() {
                 damage.remove(&id)
             } else {
@@ -91,17 +91,18 @@ impl Scrubber {
             let ranges = damage.values().map(Vec::len).sum::<usize>();
             self.context.io.stats().housekeeping.damaged_ranges.set(ranges as i64);
         }
-        pass.bytes
+        limiter.total_bytes()
     }
 
     /// Reads a log; gives what of it is damaged.
-    async fn scrub_log(&self, log: &SharedLog, pass: &mut Pass) -> Vec<Range<i64>> {
+    async fn scrub_log(&self, log: &SharedLog, limiter: &mut RateLimiter, bytes_per_second: u64) -> Vec<Range<i64>> {
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
         while !self.context.is_over() && !log.borrow().is_deleted() {
             match scrub::look(&self.context.io, &self.store.opened, log, offset).await {
                 Ok(Some(Looked { next_offset, bytes, damaged })) => {
                     self.context.io.stats().housekeeping.scrubbed_bytes.add(bytes);
-                    pass.keep_to_rate(&self.context.io, bytes).await;
+                    limiter.record(bytes);
+                    self.context.io.sleep_until(limiter.ready_at(bytes_per_second as f64)).await;
                     // It is looked at again as long as repairs change something: a range may be many runs.
                     if self.context.is_clustered && !damaged.is_empty() && damaged != tried {
                         let id = log.borrow().id;
@@ -130,21 +131,5 @@ impl Scrubber {
 
     fn note_unread(&self, log: &SharedLog, error: &io::Error) {
         tracing::warn!(partition = %log.borrow().id, "it could not be read through for damage: {error}");
-    }
-}
-
-/// One time through all logs.
-struct Pass {
-    began: Instant,
-    bytes: u64,
-    /// Bytes per second.
-    rate: u64,
-}
-
-impl Pass {
-    /// Waits until so many bytes more may have been read.
-    async fn keep_to_rate(&mut self, io: &Io, bytes: u64) {
-        self.bytes += bytes;
-        io.sleep_until(self.began + Duration::from_secs_f64(self.bytes as f64 / self.rate as f64)).await;
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::links::{Frame, Link};
 use super::throttles::Throttles;
 use super::view;
-use crate::io::{BYTES_PER_COST, Instant, Pace};
+use crate::io::{BYTES_PER_COST, Pace, RateLimiter};
 use crate::log::PartitionId;
 use crate::log::partition::reader::Found;
 use crate::record::batch::batches;
@@ -58,20 +58,6 @@ impl Outlet {
 impl Drop for Outlet {
     fn drop(&mut self) {
         self.count_lag(0);
-    }
-}
-
-/// The piece that a throttle has let pass last.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Passed {
-    at: Instant,
-    bytes: usize,
-}
-
-impl Passed {
-    /// When the next may, by the bytes a second of now: a rate that is raised acts at once.
-    fn next_at(self, rate: f64) -> Instant {
-        self.at + Duration::from_secs_f64(self.bytes as f64 / rate).min(LONGEST_THROTTLE)
     }
 }
 
@@ -184,7 +170,9 @@ impl Shard {
         let end = offsets.end.min(log.borrow().durable_end_offset());
         let limits = self.limits(link, throttles);
         // The next tick looks at it again.
-        if end <= offsets.start || limits.iter().any(|(passed, rate)| now < passed.get().next_at(*rate)) {
+        if end <= offsets.start
+            || limits.iter().any(|(limiter, rate)| now < limiter.get().ready_at_capped(*rate, LONGEST_THROTTLE))
+        {
             return Ok(());
         }
         let most =
@@ -200,12 +188,15 @@ impl Shard {
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
         self.push_appends(link, appends);
-        limits.iter().for_each(|(passed, _)| passed.set(Passed { at: now, bytes }));
+        // Each send restarts the limiters, so an idle link earns no credit for a burst.
+        let mut restarted = RateLimiter::new(now);
+        restarted.record(bytes as u64);
+        limits.iter().for_each(|(limiter, _)| limiter.set(restarted));
         Ok(())
     }
 
     /// Of each throttle: what it has let pass last, and this link's part of its rate, in bytes a second.
-    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<Passed>, f64)> {
+    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
         let image = self.context.image();
         let rate = |broker, name, links: usize| {
             (image.values_of(broker, &self.context.settings).number(name) as f64 / links as f64).max(1.0)

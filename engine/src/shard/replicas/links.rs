@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::leader::Passed;
 use super::rpc::{Question, Verdict};
 use super::{Cluster, process_of};
 use crate::io::local::{self, Bell, Line};
-use crate::io::{Class, Instant, Pace, Stream};
+use crate::io::{Class, Instant, Pace, RateLimiter, Stream};
 use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
@@ -89,7 +88,7 @@ pub(super) struct Link {
     pub due: Turns,
     pub behind: Turns,
     /// For replicas that their own broker throttles.
-    pub throttled: Cell<Passed>,
+    pub throttled: Cell<RateLimiter>,
     asked: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_number: Cell<u64>,
 }

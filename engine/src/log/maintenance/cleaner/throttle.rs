@@ -8,7 +8,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::io::{Instant, Io};
+use crate::io::{Instant, Io, RateLimiter};
 
 /// How often it is looked whether the rate has been changed.
 const RATE_IS_READ_EVERY: Duration = Duration::from_secs(1);
@@ -39,7 +39,10 @@ pub(crate) struct Traffic {
 pub(super) struct Throttle<'a> {
     io: &'a Io,
     traffic: &'a dyn Fn() -> Traffic,
-    moved: Moved,
+    /// Counts the bytes read and written since the configured rate last changed.
+    limiter: RateLimiter,
+    /// The configured rate when `limiter` was started; 0 before the first transfer.
+    bytes_per_second: f64,
     /// The traffic at the end of the last piece.
     seen: Traffic,
     /// Whether producers needed the disk during the last piece, and may have it.
@@ -52,21 +55,14 @@ pub(super) struct Throttle<'a> {
     owed_bytes: u64,
 }
 
-/// What was read and written while the rate was the same.
-struct Moved {
-    bytes: u64,
-    bytes_per_second: f64,
-    since: Instant,
-}
-
 impl<'a> Throttle<'a> {
     /// The first piece begins now.
     pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> Traffic) -> Throttle<'a> {
-        let moved = Moved { bytes: 0, bytes_per_second: 0.0, since: io.now() };
         Throttle {
             io,
             traffic,
-            moved,
+            limiter: RateLimiter::new(io.now()),
+            bytes_per_second: 0.0,
             seen: traffic(),
             gives_way: false,
             work_began: io.now(),
@@ -118,12 +114,11 @@ impl<'a> Throttle<'a> {
                 return Err(io::Error::other("the pass is called off"));
             }
             let (now, rate) = (self.io.now(), traffic.most_bytes_per_second.max(1.0));
-            if rate != self.moved.bytes_per_second {
-                self.moved = Moved { bytes: 0, bytes_per_second: rate, since: now };
+            if rate != self.bytes_per_second {
+                (self.limiter, self.bytes_per_second) = (RateLimiter::new(now), rate);
             }
-            self.moved.bytes += std::mem::take(&mut bytes);
-            let due = Duration::try_from_secs_f64(self.moved.bytes as f64 / rate).unwrap_or(Duration::MAX);
-            let until = self.moved.since + due;
+            self.limiter.record(std::mem::take(&mut bytes));
+            let until = self.limiter.ready_at(rate);
             if now >= until {
                 return Ok(());
             }

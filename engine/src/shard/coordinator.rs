@@ -671,7 +671,10 @@ impl Coordinators {
         assert!(is_in_order, "{id}: answers leave in the order of their decisions");
         for (ticket, reply) in step.replies {
             let to = seat.tickets.remove(&ticket).expect("a ticket is answered once");
-            let end = if planted!(CoordinatorAnswersEarly) { committed_end } else { end };
+            let mut end = end;
+            if planted!(CoordinatorAnswersEarly) {
+                end = committed_end;
+            }
             self.copied.update(|bytes| bytes + reply.bytes_of_members());
             seat.leaving.push_back((end, Leaving::Answer(to, reply)));
         }

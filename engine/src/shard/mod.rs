@@ -478,9 +478,10 @@ impl Shard {
 
     /// Whoever waited for news under that token no longer does.
     pub(super) fn cancel(&self, asker: purgatory::Asker) {
-        if !planted!(WaiterOutlivesFetch) {
-            self.purgatory.cancel(asker);
+        if planted!(WaiterOutlivesFetch) {
+            return;
         }
+        self.purgatory.cancel(asker);
     }
 
     /// Requests that wait here.

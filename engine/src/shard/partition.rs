@@ -488,7 +488,10 @@ impl Partition {
                 SequenceCheck::Duplicate(original) => {
                     // Kafka gives a duplicate's timestamp also where records keep their own time.
                     let answer = done(original.base_offset, original.timestamp);
-                    let settled = original.last_offset < committed_end || planted!(DuplicateAnsweredEarly);
+                    if planted!(DuplicateAnsweredEarly) {
+                        return Outcome::Answered(answer);
+                    }
+                    let settled = original.last_offset < committed_end;
                     return if settled {
                         Outcome::Answered(answer)
                     } else {

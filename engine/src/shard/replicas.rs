@@ -131,10 +131,11 @@ impl Replicated {
     /// Whether it may show consumers what is committed, as a follower (KIP-392). One without a seat may be far behind, or still have what
     /// was deleted. Below `holes` it may have a value and not yet its tombstone (K7).
     pub(super) fn shows_as_follower(&self, log: &Log) -> bool {
-        self.is_held
-            && !self.is_being_mended
-            && self.replica.follows_with_seat()
-            && (log.committed_end() >= log.bounds().holes || planted!(ServesBelowHoles))
+        let is_eligible = self.is_held && !self.is_being_mended && self.replica.follows_with_seat();
+        if planted!(ServesBelowHoles) {
+            return is_eligible;
+        }
+        is_eligible && log.committed_end() >= log.bounds().holes
     }
 
     /// Whether the metadata that it has are the newest.

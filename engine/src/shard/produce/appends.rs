@@ -72,7 +72,10 @@ impl Shard {
                 (result, None)
             }
             Outcome::Appended(end, result) => {
-                let on_all = produce.acks == -1 && !planted!(AcknowledgesAlone);
+                let mut on_all = produce.acks == -1;
+                if planted!(AcknowledgesAlone) {
+                    on_all = false;
+                }
                 (result, Some(Awaited { id: part.id, epoch: partition.leader_epoch(), end, on_all }))
             }
         }

@@ -77,7 +77,10 @@ impl Shard {
         };
         let log = partition.log.borrow();
         // A log that has lost something says nothing to a leader before it has given that up, if it may.
-        let has_lost_some = log.is_suspended() || log.first_damage().is_some() && !planted!(AckPastHole);
+        let mut has_lost_some = log.is_suspended() || log.first_damage().is_some();
+        if planted!(AckPastHole) {
+            has_lost_some = log.is_suspended();
+        }
         if it.replica.is_unknown_to_leaders() && has_lost_some {
             if it.replica.may_give_up_log() {
                 let at = log.first_damage().unwrap_or(log.log_end_offset());

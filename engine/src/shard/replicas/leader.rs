@@ -134,10 +134,13 @@ impl Shard {
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
-        let append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
-        let from =
-            first.filter(|_| planted!(AppendByBase)).map_or(append.from, |batch| batch.base_offset().max(append.from));
-        appends.push((id, (Append { from, ..append }, chunks)));
+        let mut append = Append { first_batch, ..replica.send(link.broker, offsets.start..end, view(&log)) };
+        if planted!(AppendByBase)
+            && let Some(batch) = first
+        {
+            append.from = batch.base_offset().max(append.from);
+        }
+        appends.push((id, (append, chunks)));
         link.stats.sent_bytes.add(bytes as u64);
         Some(bytes)
     }

@@ -91,10 +91,10 @@ impl DiskHealth {
             }
             return;
         };
+        if planted!(EmfileIsDiskFailure) && DiskFault::of(&error) == DiskFault::Lack(Lack::Descriptors) {
+            return self.context.failure.set(format!("{what}: {error}"));
+        }
         match DiskFault::of(&error) {
-            DiskFault::Lack(Lack::Descriptors) if planted!(EmfileIsDiskFailure) => {
-                self.context.failure.set(format!("{what}: {error}"))
-            }
             DiskFault::Lack(lack) => self.wait_out(lack, &error).await,
             _ => self.context.failure.set(format!("{what} failed: {error}")),
         }
@@ -164,7 +164,10 @@ impl DiskHealth {
         let is_elsewhere = !log.borrow().dir().starts_with(self.store.data_dirs.path(self.store.journal_dir));
         let is_own =
             |error| DiskFault::is_of_file(error) || is_elsewhere && DiskFault::lack(error) == Some(Lack::Space);
-        let broken = result.as_ref().is_err_and(is_own) && !planted!(BadFileIsDiskFailure);
+        let mut broken = result.as_ref().is_err_and(is_own);
+        if planted!(BadFileIsDiskFailure) {
+            broken = false;
+        }
         if log.borrow_mut().set_broken(broken) {
             let id = log.borrow().id;
             match &result {

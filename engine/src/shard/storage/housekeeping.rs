@@ -337,7 +337,10 @@ impl House {
 
     /// Lets go of memory that nobody has a use for.
     async fn tidy_memory(&self, next_trim: &mut Instant) {
-        if self.removal.take_deletion_flag() && !planted!(RemovedTopicKeepsTail) {
+        if planted!(RemovedTopicKeepsTail) {
+            self.removal.take_deletion_flag();
+        }
+        if self.removal.take_deletion_flag() {
             self.store.watched.forget_gone();
             self.store.tails.forget_gone_tails().await;
         }
@@ -470,16 +473,21 @@ impl House {
             }
         }
         // With nothing in flight the bug would have nothing to be ahead of.
-        if !planted!(SnapshotHoldsCutOffBatch) {
-            self.context.journal.idle_or(&self.context.failure).await;
+        if planted!(SnapshotHoldsCutOffBatch) {
+            return without_room;
         }
+        self.context.journal.idle_or(&self.context.failure).await;
         without_room
     }
 
     /// Whether a log's bytes can be put into the journal once more. What finds no segment is worth a wait and files of its
     /// own: without its copy no later file could ever be used again.
     async fn has_room_to_copy(&self, log: &SharedLog, len: usize) -> bool {
-        if !log.borrow().is_broken() || planted!(UnwritablePartitionPinsJournal) {
+        let mut is_broken = log.borrow().is_broken();
+        if planted!(UnwritablePartitionPinsJournal) {
+            is_broken = false;
+        }
+        if !is_broken {
             let failed = async {
                 self.context.failure.wait().await;
                 false

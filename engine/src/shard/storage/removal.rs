@@ -142,8 +142,12 @@ impl Removal {
                     changed.insert(dir.parent().expect("a partition's directory is in a data directory").to_owned());
                     doomed.extend(is_there.then_some(renamed));
                 }
-                Err(error) if planted!(StuckDirectoryIsDiskFailure) => return Err(error),
-                Err(error) => tell_left(&dir, &error),
+                Err(error) => {
+                    if planted!(StuckDirectoryIsDiskFailure) {
+                        return Err(error);
+                    }
+                    tell_left(&dir, &error);
+                }
             }
         }
         if !changed.is_empty() {

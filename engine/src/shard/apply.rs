@@ -46,6 +46,7 @@ impl Shard {
         loop {
             let ((image, delta), reply) =
                 self.applies.bell.until(|| self.applies.images.borrow_mut().pop_front()).await;
+            assert!(!self.applies.is_busy.get(), "metadata images must be applied one at a time");
             self.applies.is_busy.set(true);
             match self.apply(&image, &delta).await {
                 Ok(()) => {

@@ -215,7 +215,8 @@ impl Coordinators {
 
     /// Others of that id may be written.
     pub(super) fn end_sending(&self, id: PartitionId, markers: &Markers) {
-        self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
+        let was_sending = self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
+        assert!(was_sending, "{id}: a marker delivery must end exactly once");
         self.markers_bell.ring();
     }
 

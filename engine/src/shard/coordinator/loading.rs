@@ -31,9 +31,11 @@ impl Coordinators {
     pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: Kind, mut seat: Seat) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
+        assert!(seat.tickets.is_empty(), "{id}: pending requests must be rejected before a coordinator loads");
         seat.state = State::Loading(load);
         seat.held.hold(0);
-        self.seats.borrow_mut().insert(id, seat);
+        let previous = self.seats.borrow_mut().insert(id, seat);
+        assert!(previous.is_none(), "{id}: a partition must have at most one coordinator");
         let this = self.clone();
         self.context.io.spawn(Class::Foreground, async move {
             let values = this.context.image.borrow().clone();

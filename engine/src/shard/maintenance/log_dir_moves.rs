@@ -181,6 +181,7 @@ impl Moves {
 
     /// A partition is to be in that data directory.
     fn expect_move(&self, id: PartitionId, to: usize) {
+        assert!(self.store.data_dirs.lasts(to), "{id}: a move must not target a directory that is being emptied");
         let number = self.last_number.get() + 1;
         self.last_number.set(number);
         self.wishes
@@ -204,6 +205,7 @@ impl Moves {
                 continue;
             };
             let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
+            assert!(self.copying.get().is_none(), "{id}: the previous move must end before the next one starts");
             self.copying.set(Some((id, to)));
             let moved = match &log {
                 Some(log) => self.relocate(log, id, number, to).await,
@@ -260,6 +262,7 @@ impl Moves {
             if !self.is_wanted(id, number) || log.borrow().is_deleted() {
                 return relocation.abandon().await;
             }
+            assert_eq!(self.copying.get(), Some((id, to)), "{id}: only the move in progress may switch directories");
             self.finishing.set(Some(id));
             let moved = relocation.finish(tries == MOST_PUT_OFF).await;
             if let (Ok(Moved::From(_)), Some(partition)) = (&moved, self.context.partitions.borrow_mut().get_mut(&id)) {

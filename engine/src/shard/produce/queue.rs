@@ -317,7 +317,8 @@ impl Shard {
         {
             self.note_hindered(of.produce.parts[part].id);
         }
-        of.results.borrow_mut()[part] = Some(appended);
+        let previous = of.results.borrow_mut()[part].replace(appended);
+        assert!(previous.is_none(), "each batch of a produce request must get exactly one result");
         of.left.set(of.left.get() - 1);
         self.answer_if_whole(of);
     }

@@ -333,6 +333,7 @@ impl Shard {
 
     /// What was under way on the last connection may be lost.
     async fn probe_all(&self, link: &Rc<Link>) {
+        assert!(!link.is_up.get(), "a link must have at most one connection");
         link.is_up.set(true);
         let goes_by_it = |it: &super::Replicated| it.followers.iter().any(|follower| Rc::ptr_eq(&follower.link, link));
         let ids: Vec<PartitionId> = {

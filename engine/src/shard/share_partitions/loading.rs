@@ -19,7 +19,8 @@ impl Shares {
         self.last_load.set(load);
         let entry =
             Entry { load, state: State::Loading, waiters: Rc::default(), used: self.context.io.now(), damage: None };
-        self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
+        let previous = self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
+        assert!(previous.is_none(), "{id}: a load must not replace an existing share partition");
         let (this, group) = (self.clone(), group.to_owned());
         self.context.io.spawn(Class::Foreground, async move {
             let state = match this.loaded_share(id, &group).await {
@@ -32,6 +33,10 @@ impl Shares {
             };
             this.with(id, &group, |entry| {
                 if entry.load == load {
+                    assert!(
+                        matches!(entry.state, State::Loading),
+                        "{id}: a share partition load must complete only once"
+                    );
                     entry.state = state;
                     entry.wake();
                 }

@@ -208,6 +208,7 @@ impl DataDirs {
 
     /// There is more room in each; whether one has run full.
     pub(super) fn take_room(&self, rooms: &[DirRoom]) -> bool {
+        assert_eq!(rooms.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut has_run_full = false;
         for (dir, DirRoom { more, is_full, free_bytes }) in self.all.iter().zip(rooms) {
             dir.room.update(|room| room + more);

@@ -235,6 +235,7 @@ impl House {
     /// Removes what the last checkpoint lets go, for so long; the next round goes on with the rest.
     async fn remove_outdated(&self, turn: Duration) {
         let (leaving, until) = (self.outdated.take(), self.context.io.now() + turn);
+        assert!(self.leaving.borrow().is_empty(), "two rounds of file deletion must not overlap");
         self.leaving.replace(leaving.clone());
         for log in leaving {
             if self.context.io.now() >= until || !self.remove_unknown_files(&log, until).await {
@@ -564,6 +565,7 @@ impl House {
         changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
         self.store.watched.on_checkpoint();
         self.checkpointed.set(written);
+        assert!(self.durable.get() < self.begun.get(), "checkpoints must become durable in the order they began");
         self.durable.set(self.begun.get());
         self.replay_from.set(replay_from);
         Ok(())
@@ -586,6 +588,7 @@ impl House {
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
         }
+        assert!(self.context.stopping.get(), "appends must be stopped before the final drain");
         let busy = self.store.watched.busy();
         for log in &busy {
             // Somebody may be removing its old files, or cutting it, which puts a part of it into the journal again.

@@ -75,6 +75,7 @@ impl PastJournal {
             let result =
                 direct::write_waiting(&this.context.io, &log, &this.context.journal, &this.store.places, may_go_on)
                     .await;
+            assert!(this.writers.get() > 0, "a direct segment writer must be counted until it exits");
             this.writers.set(this.writers.get() - 1);
             this.store.drained.ring();
             if result.is_err()

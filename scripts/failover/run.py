@@ -99,7 +99,7 @@ def wait_for(what, has_come):
 def whole(bootstrap):
     asked = subprocess.run([os.environ["BROKER"], "cluster", "status", "--json", "-b", bootstrap], capture_output=True)
     status = json.loads(asked.stdout) if asked.returncode == 0 else None
-    is_whole = status and status["controller"] is not None and not status["not_whole"]
+    is_whole = status and status["controller"] is not None and not status["unhealthy_partitions"]
     return status if is_whole and all(node["state"] == "up" for node in status["nodes"]) else None
 
 

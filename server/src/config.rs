@@ -133,7 +133,7 @@ pub struct Serve {
     /// Batches of at least this size, such as 64KiB, are written to their segment alone and not to the journal as well;
     /// off: none are [default: off]
     #[arg(long, value_name = "SIZE|off")]
-    past_journal: Option<String>,
+    journal_bypass: Option<String>,
     /// Microseconds that a core looks for work before it sleeps: lower latency for more processor time [default: 0]
     #[arg(long, value_name = "N")]
     spin_us: Option<u64>,
@@ -349,9 +349,9 @@ impl Serve {
             memory_bytes: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
             max_disk: self.max_disk.as_deref().map(parse_max_disk).transpose()?,
-            past_journal_bytes: match self.past_journal.as_deref() {
+            past_journal_bytes: match self.journal_bypass.as_deref() {
                 None | Some("off") => None,
-                Some(text) => Some(parse_past_journal(text)?),
+                Some(text) => Some(parse_journal_bypass(text)?),
             },
             metrics,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
@@ -443,7 +443,7 @@ impl Serve {
         fill(&mut self.memory, take("memory"));
         fill(&mut self.journal, take("journal"));
         fill(&mut self.max_disk, take("max-disk"));
-        fill(&mut self.past_journal, take("past-journal"));
+        fill(&mut self.journal_bypass, take("journal-bypass"));
         fill(&mut self.metrics, take("metrics"));
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));
@@ -600,8 +600,8 @@ fn parse_journal(text: &str) -> Result<u64, String> {
     parse_large_size("--journal", text).map_err(|why| format!("{why}."))
 }
 
-fn parse_past_journal(text: &str) -> Result<usize, String> {
-    let bytes = parse_meant_size("--past-journal", text, SMALL_BATCH, ["KiB", "MiB"]);
+fn parse_journal_bypass(text: &str) -> Result<usize, String> {
+    let bytes = parse_meant_size("--journal-bypass", text, SMALL_BATCH, ["KiB", "MiB"]);
     bytes.map(|bytes| bytes as usize).map_err(|why| format!("{why}."))
 }
 

@@ -45,7 +45,7 @@ pub enum OfCluster {
     /// Give the vote of a controller's lost disk to the blank one that it runs with now
     ReplaceDisk(Node),
     /// Make a stopped node blank again that has said in its log that its founding cannot succeed
-    AbandonFounding(Stopped),
+    AbortBootstrap(Stopped),
     /// Say, before it is started, that one node's disk is an older copy (a snapshot, a backup): it gives up its vote and its seats
     MarkRestored(Stopped),
 }
@@ -112,7 +112,7 @@ pub fn cluster(command: OfCluster) -> Result<(), String> {
         OfCluster::AddController { node, address } => add_controller(&node, address.as_deref()),
         OfCluster::RemoveController(node) => remove_controller(&node),
         OfCluster::ReplaceDisk(node) => replace_disk(&node),
-        OfCluster::AbandonFounding(node) => on_own_core(async move |io| {
+        OfCluster::AbortBootstrap(node) => on_own_core(async move |io| {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
             rescue::abandon_founding(&io, &directory).await.map_err(|error| error.to_string())?;
             println!("This node is blank again. Start it as before: the listed nodes found the cluster anew.");

@@ -8,7 +8,7 @@
 //! | F3 | A blank node accepts P iff its (node, directory) is in P, the lists are equal, and the offer carries its current nonce: new at each start and at each answer in a second round. Stores, flushes, answers. Every live holder offers P to P's blank directories. A directory never holds a second P. |
 //! | F4 | A holder starts Raft at once, P's directories as voters. |
 //! | F5 | A blank listed node whose directory is not in P becomes a learner; F2 already keeps it from founding. |
-//! | F6 | `abandon-founding` only while all of P's nodes are heard, too few of its directories are left (another directory, or another P), and the own Raft log has no entry. New directory id. With an entry it is a lost quorum: `force-standalone`. |
+//! | F6 | `abort-bootstrap` only while all of P's nodes are heard, too few of its directories are left (another directory, or another P), and the own Raft log has no entry. New directory id. With an entry it is a lost quorum: `force-standalone`. |
 //! | F7 | After founding the list is an address hint. |
 //! | F8 | A blank node whose list is itself alone listens first, and does not found if a node of a cluster comes for it. This only takes behaviours away, and proves nothing: the others may be down. |
 //!
@@ -427,7 +427,7 @@ impl Cfg {
     }
 
     /// All listed nodes stay up with the disks that they have: the founding completes, where F6 says so after
-    /// an operator's `abandon-founding`; or a founding that may be committed has lost too many disks, and that is said.
+    /// an operator's `abort-bootstrap`; or a founding that may be committed has lost too many disks, and that is said.
     fn heals(&self, start: &State) -> bool {
         if start.node.iter().any(|n| n.gone || n.list != EVERYONE) {
             return true;

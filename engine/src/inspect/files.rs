@@ -242,9 +242,9 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
         Some(header) => show(
             Line::new()
                 .with("fileSequence", header.lineage.file_sequence)
-                .with("afterGroup", header.last_sequence)
+                .with("afterCommitGroup", header.last_sequence)
                 .with("syncedUpTo", header.synced_up_to)
-                .with("isFollowed", header.span.is_followed),
+                .with("hasNextFile", header.span.is_followed),
         ),
         None => show(Line::new().with("error", "its header is damaged, or it was never used")),
     }
@@ -259,7 +259,7 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
         };
         show(
             Line::new()
-                .with("group", group.place.sequence)
+                .with("commitGroup", group.place.sequence)
                 .with("position", position)
                 .with("size", group.bytes.len())
                 .with("syncedUpTo", group.place.synced_up_to)
@@ -270,14 +270,14 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
                 EntryKind::Append => "append",
                 EntryKind::LogStart => "logStart",
                 EntryKind::Extent => "extent",
-                EntryKind::Cut => "cut",
+                EntryKind::Cut => "truncation",
             };
             show(
                 Line::part()
                     .with("kind", kind)
                     .with("partition", entry.id.to_string())
-                    .with("ownership", entry.ownership)
-                    .with("cut", entry.cut)
+                    .with("ownerEpoch", entry.ownership)
+                    .with("truncations", entry.cut)
                     .with("baseOffset", entry.base_offset)
                     .with("endOffset", entry.end_offset)
                     .with("size", entry.length),

@@ -199,10 +199,10 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::R
                 .with("size", bytes)
                 .with("cleanOffset", record.bounds.clean)
                 .with("holesBelow", record.bounds.holes)
-                .with("tombstonesGoneBelow", record.bounds.gone)
-                .with("cuts", record.cut)
+                .with("tombstonesRemovedBelow", record.bounds.gone)
+                .with("truncations", record.cut)
                 .with("isSuspended", record.suspended)
-                .with("damagedOffsets", Value::List(damaged)),
+                .with("corruptOffsets", Value::List(damaged)),
         );
     }
     Ok(())
@@ -222,7 +222,7 @@ pub async fn checkpoints(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::
                     .with("generation", generation)
                     .with("partitions", logs.len())
                     .with("replayFromFile", start.file_sequence)
-                    .with("lastGroup", start.last_sequence)
+                    .with("lastCommitGroup", start.last_sequence)
                     .with("isCleanStop", start.is_end),
             );
         }

@@ -111,7 +111,7 @@ async fn verify_start(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, tel
         let reading = recovery::read_journal(io, &root, number, None).await?;
         let corrupt = reading.corrupt_groups();
         if corrupt > 0 {
-            tell(of_file(&dir, "groups that had been synced are corrupt or lost").with("groups", corrupt));
+            tell(of_file(&dir, "groups that had been synced are corrupt or lost").with("commitGroups", corrupt));
         }
         readings.push(reading);
     }

@@ -248,7 +248,7 @@ impl<'a> Round<'a> {
         if log.kept().is_doomed {
             self.remind(|| {
                 "the founding cannot succeed, for most of the disks that it was begun with are gone; stop this node, and see `corelog \
-                 cluster abandon-founding`"
+                 cluster abort-bootstrap`"
                     .to_owned()
             });
         }

@@ -359,7 +359,7 @@ fn the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power() {
         said
     });
     // The tombstone was at 1, the markers of the abort and of the commit at 3 and 5.
-    assert!(said.contains("holesBelow: 14 tombstonesGoneBelow: 4 "), "{said}");
+    assert!(said.contains("holesBelow: 14 tombstonesRemovedBelow: 4 "), "{said}");
 }
 
 #[test]

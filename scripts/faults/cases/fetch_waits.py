@@ -134,7 +134,7 @@ def many(c):
 def account(metrics, its_class):
     """What a broker says that it holds in a class of its accounts, in MiB."""
     with urllib.request.urlopen(f"http://{metrics}/metrics", timeout=10) as answer:
-        found = re.search(rf'^corelog_account_bytes{{class="{its_class}"}} (\d+)$', answer.read().decode(), re.MULTILINE)
+        found = re.search(rf'^corelog_memory_used_bytes{{class="{its_class}"}} (\d+)$', answer.read().decode(), re.MULTILINE)
     return int(found[1]) / 2**20
 
 

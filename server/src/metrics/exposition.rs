@@ -54,9 +54,9 @@ struct Text<'a> {
 impl Text<'_> {
     fn requests(&mut self) {
         let of_api: [(_, _, OfApi); 3] = [
-            ("corelog_requests_total", "Requests whose header was read, by API.", |api| &api.requests),
-            ("corelog_request_bytes_total", "Bytes of requests, by API.", |api| &api.request_bytes),
-            ("corelog_response_bytes_total", "Bytes of answers, by API.", |api| &api.response_bytes),
+            ("corelog_requests_total", "Requests received with a valid header, by API.", |api| &api.requests),
+            ("corelog_request_bytes_total", "Request bytes received, by API.", |api| &api.request_bytes),
+            ("corelog_response_bytes_total", "Response bytes produced, by API.", |api| &api.response_bytes),
         ];
         for (name, help, of) in of_api {
             self.family(name, "counter", help);
@@ -65,7 +65,8 @@ impl Text<'_> {
                 self.sample_if_any(name, "api", ApiKey::name(*api), total);
             }
         }
-        let help = "Time from a request's header until its answer is ready. Fetches may wait for news.";
+        let help = "Seconds from reading a request header until the response is ready. Fetch includes ShareFetch \
+                    and the wait for new records.";
         self.histograms(
             "corelog_request_seconds",
             help,
@@ -76,7 +77,8 @@ impl Text<'_> {
                 ("other", |core| &core.requests.other),
             ],
         );
-        let help = "Time of each stage of a request; flush has one sample a journal group.";
+        let help = "Seconds spent in each stage of request handling. The flush stage has one sample per journal \
+                    commit group.";
         self.histograms(
             "corelog_stage_seconds",
             help,
@@ -89,116 +91,124 @@ impl Text<'_> {
                 ("respond", |core| &core.stages.respond),
             ],
         );
-        let help = "Requests that closed their connection instead of being answered, by reason.";
+        let help = "Requests that made the broker close the connection without a response, by reason.";
         self.counters(
-            "corelog_requests_refused_total",
+            "corelog_requests_rejected_total",
             help,
             "reason",
             &[
                 ("size", |core| &core.refusals.size),
                 ("malformed", |core| &core.refusals.malformed),
-                ("not_served", |core| &core.refusals.not_served),
+                ("unsupported", |core| &core.refusals.not_served),
                 ("slow", |core| &core.refusals.slow),
-                ("unanswerable", |core| &core.refusals.unanswerable),
+                ("no_response", |core| &core.refusals.unanswerable),
             ],
         );
     }
 
     fn produce(&mut self) {
-        let name = "corelog_produce_refused_total";
-        self.family(name, "counter", "Batches that were refused, by the error that the producer was told.");
+        let name = "corelog_produce_rejected_total";
+        self.family(name, "counter", "Produced batches that were rejected, by the error returned to the producer.");
         for error in ErrorCode::ALL.iter().filter(|error| error.code() != 0) {
             let total = self.cores.iter().map(|core| core.produce_errors.get(error.code())).sum();
             self.sample_if_any(name, "error", error.name(), total);
         }
-        let help = "Records acknowledged before they were durable, and still not: 0 but for durability=relaxed.";
+        let help =
+            "Acknowledged records that are not yet flushed to disk. Always 0 unless a topic has durability=relaxed.";
         self.gauge("corelog_acknowledged_not_durable_records", help, |core| &core.acknowledged_not_durable);
-        self.gauge("corelog_partitions", "Partitions of this broker.", |core| &core.partitions);
-        let help = "Requests that wait at shards: for stable storage, or for news.";
+        self.gauge("corelog_partitions", "Partition replicas on this broker.", |core| &core.partitions);
+        let help = "Requests waiting for records to become durable or for new records to arrive.";
         self.gauge("corelog_waiting_requests", help, |core| &core.waiting);
     }
 
     fn journal(&mut self) {
-        let help = "Bytes of batches appended to the journal.";
+        let help = "Record batch bytes appended to the journal.";
         self.counter("corelog_journal_appended_bytes_total", help, |core| &core.journal.appended_bytes);
-        let help = "Bytes written to the journal, directories and padding of groups included.";
+        let help = "Bytes written to the journal, including commit group headers and padding.";
         self.counter("corelog_journal_written_bytes_total", help, |core| &core.journal.written_bytes);
-        self.counter("corelog_journal_groups_total", "Groups that became durable.", |core| &core.journal.groups);
-        let help = "Journal files in use; mostly eight at most for each core.";
+        self.counter(
+            "corelog_journal_commit_groups_total",
+            "Commit groups (journal writes) flushed to disk.",
+            |core| &core.journal.groups,
+        );
+        let help = "Journal files in use. Normally at most eight per shard.";
         self.gauge("corelog_journal_files", help, |core| &core.journal.files);
-        self.family("corelog_journal_flush_seconds", "histogram", "Time of a group's write with its flush.");
+        self.family("corelog_journal_flush_seconds", "histogram", "Seconds to write and flush one commit group.");
         self.histogram("corelog_journal_flush_seconds", "", |core| &core.journal.flush);
-        let help = "Bytes that left the tail cache to keep its bound.";
+        let help = "Bytes evicted from the tail cache to stay within its memory limit.";
         self.counter("corelog_evicted_bytes_total", help, |core| &core.housekeeping.evicted_bytes);
-        let help = "Bytes of segments given up, by retention or by clients.";
-        self.counter("corelog_given_up_bytes_total", help, |core| &core.housekeeping.given_up_bytes);
-        let help = "Bytes of segments that compaction has gone through.";
+        let help = "Segment bytes deleted by retention or DeleteRecords.";
+        self.counter("corelog_deleted_bytes_total", help, |core| &core.housekeeping.given_up_bytes);
+        let help = "Segment bytes processed by compaction.";
         self.counter("corelog_compacted_bytes_total", help, |core| &core.housekeeping.compacted_bytes);
-        let help = "What compaction has left of them.";
-        self.counter("corelog_compacted_left_bytes_total", help, |core| &core.housekeeping.compacted_left_bytes);
-        let help = "Partitions that compaction cannot go through; the log says why.";
+        let help = "Segment bytes that compaction processed and kept.";
+        self.counter("corelog_compaction_retained_bytes_total", help, |core| &core.housekeeping.compacted_left_bytes);
+        let help = "Partitions that cannot be compacted. The server log gives the reason.";
         self.gauge("corelog_uncleanable_partitions", help, |core| &core.housekeeping.uncleanable);
-        let help = "Bytes at rest that were read to look for damage.";
+        let help = "Stored bytes read by the background scrub, which checks for corruption.";
         self.counter("corelog_scrubbed_bytes_total", help, |core| &core.housekeeping.scrubbed_bytes);
-        let help = "Ranges of records at rest that are damaged; the log names them.";
-        self.gauge("corelog_damaged_ranges", help, |core| &core.housekeeping.damaged_ranges);
-        self.counter("corelog_drains_total", "Writes to segments.", |core| &core.housekeeping.drains);
-        self.counter("corelog_drained_bytes_total", "Bytes written to segments.", |core| {
+        let help = "Offset ranges found corrupt on disk. The server log lists them.";
+        self.gauge("corelog_corrupt_ranges", help, |core| &core.housekeeping.damaged_ranges);
+        self.counter("corelog_drains_total", "Writes of journaled records to segment files (drains).", |core| {
+            &core.housekeeping.drains
+        });
+        self.counter("corelog_drained_bytes_total", "Bytes written to segment files by drains.", |core| {
             &core.housekeeping.drained_bytes
         });
-        let help = "Time of a checkpoint, the flushes of segments before it included.";
+        let help = "Seconds to complete a checkpoint, including the segment flushes before it.";
         self.family("corelog_checkpoint_seconds", "histogram", help);
         self.histogram("corelog_checkpoint_seconds", "", |core| &core.housekeeping.checkpoints);
     }
 
     fn replication(&mut self) {
-        let help = "Partitions that this broker leads with a replica that is not in sync.";
+        let help = "Partitions led by this broker that have a replica outside the ISR.";
         self.gauge("corelog_under_replicated_partitions", help, |core| &core.replication.under_replicated);
-        let help = "Partitions that it leads with too few replicas in sync to commit anything.";
-        self.gauge("corelog_under_min_isr_partitions", help, |core| &core.replication.under_min_isr);
-        let help = "Partitions of the cluster that nobody leads.";
-        self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
-        let help = "Brokers of the cluster that are registered and do not count as alive.";
-        self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
         let help =
-            "Brokers that were heard after their ports had refused connections: only a lease tells of their death.";
-        self.gauge("corelog_refusing_brokers", help, |core| &core.replication.refusing_brokers);
-        let help = "1 while this node is the active controller of a cluster.";
+            "Partitions led by this broker whose ISR is smaller than min.insync.replicas. They cannot commit records.";
+        self.gauge("corelog_under_min_isr_partitions", help, |core| &core.replication.under_min_isr);
+        let help = "Partitions in the cluster that have no leader.";
+        self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
+        let help = "Registered brokers that are fenced.";
+        self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
+        let help = "Brokers that turned out to be alive after their ports refused connections, for example behind a \
+                    firewall. Detecting their failure takes a full session timeout.";
+        self.gauge("corelog_connection_refused_brokers", help, |core| &core.replication.refusing_brokers);
+        let help = "1 if this node is the active controller of a cluster, otherwise 0.";
         self.gauge("corelog_active_controller", help, |core| &core.replication.is_controller);
-        let help = "The last entry of a cluster's metadata that clients see here.";
+        let help = "Offset of the latest metadata log entry visible to clients of this node.";
         self.gauge("corelog_metadata_offset", help, |core| &core.replication.metadata_offset);
-        let help = "Entries of the metadata that are known to be committed, and that clients do not see here yet.";
+        let help = "Committed metadata log entries not yet visible to clients of this node.";
         self.gauge("corelog_metadata_lag_entries", help, |core| &core.replication.metadata_lag);
-        let help = "Requests that wait at the active controller.";
+        let help = "Requests queued at the active controller.";
         self.gauge("corelog_controller_queued_requests", help, |core| &core.replication.controller_queue);
-        let help = "Time from the proposal of an entry until the active controller has applied it.";
+        let help = "Seconds from proposing a metadata log entry until the active controller has applied it.";
         self.family("corelog_controller_commit_seconds", "histogram", help);
         self.histogram("corelog_controller_commit_seconds", "", |core| &core.replication.controller_commits);
-        let help = "Times that a partition has got this broker for its leader.";
+        let help = "Times this broker became the leader of a partition.";
         self.counter("corelog_leader_changes_total", help, |core| &core.replication.leader_changes);
-        let help = "Followers that have left the ISR of a partition that it leads.";
+        let help = "Followers removed from the ISR of partitions led by this broker.";
         self.counter("corelog_isr_shrinks_total", help, |core| &core.replication.isr_shrinks);
-        let help = "Followers that have joined one.";
+        let help = "Followers added to the ISR of partitions led by this broker.";
         self.counter("corelog_isr_expands_total", help, |core| &core.replication.isr_expands);
-        let help = "Bytes of batches sent to each follower.";
+        let help = "Record batch bytes sent to followers, by broker id.";
         self.by_peer("corelog_replication_sent_bytes_total", "counter", help, |peer| peer.sent_bytes.get().into());
-        let help = "Bytes of batches received from each leader.";
+        let help = "Record batch bytes received from leaders, by broker id.";
         self.by_peer("corelog_replication_received_bytes_total", "counter", help, |peer| {
             peer.received_bytes.get().into()
         });
-        let help = "Records of partitions that this broker leads which each follower lacks on stable storage.";
+        let help = "Records in partitions led by this broker that a follower has not yet flushed, by broker id.";
         self.by_peer("corelog_replication_lag_records", "gauge", help, |peer| peer.lag.get().into());
-        let help = "Damaged runs that were written again from another replica.";
-        self.counter("corelog_repaired_runs_total", help, |core| &core.replication.repaired_runs);
+        let help = "Corrupt checksum ranges repaired from another replica.";
+        self.counter("corelog_repaired_ranges_total", help, |core| &core.replication.repaired_runs);
     }
 
     fn connections(&mut self) {
-        self.gauge("corelog_connections", "Connections open.", |core| &core.connections.open);
-        let help = "Connections accepted.";
+        self.gauge("corelog_connections", "Open client connections.", |core| &core.connections.open);
+        let help = "Client connections accepted.";
         self.counter("corelog_connections_accepted_total", help, |core| &core.connections.accepted);
-        let help = "Connections not served, by reason.";
+        let help = "Client connections rejected, by reason.";
         self.counters(
-            "corelog_connections_refused_total",
+            "corelog_connections_rejected_total",
             help,
             "reason",
             &[
@@ -209,8 +219,8 @@ impl Text<'_> {
                 ("slow", |core| &core.connections.refused.slow),
             ],
         );
-        let name = "corelog_account_bytes";
-        self.family(name, "gauge", "Memory by class.");
+        let name = "corelog_memory_used_bytes";
+        self.family(name, "gauge", "Bytes of the memory budget in use, by class.");
         for (index, class) in Class::ALL.iter().enumerate() {
             let bytes: i64 = self.cores.iter().map(|core| core.accounts[index].get()).sum();
             self.sample(name, &label("class", class_name(*class)), bytes);
@@ -218,30 +228,54 @@ impl Text<'_> {
     }
 
     fn node(&mut self, node: &Node) {
-        let help = "1 while clients can connect and produce, as /ready says.";
+        let help = "1 if this node is ready, as reported by /ready, otherwise 0.";
         self.one("corelog_ready", "gauge", help, u8::from(node.is_ready));
-        self.one("corelog_memory_limit_bytes", "gauge", "Memory that the broker was given.", node.memory_limit_bytes);
+        self.one(
+            "corelog_memory_limit_bytes",
+            "gauge",
+            "Memory budget of this node in bytes (--memory).",
+            node.memory_limit_bytes,
+        );
         let scrubbed = self.cores.iter().map(|core| core.housekeeping.scrubbed_s.get()).filter(|time| *time > 0);
         let last = if scrubbed.clone().count() < node.shards { None } else { scrubbed.min() };
-        let help = "When all that was at rest had last been read, in seconds since 1970; 0 before the first time.";
+        let help = "Unix time in seconds of the last complete scrub. 0 until every shard has completed one.";
         self.one("corelog_last_scrub_timestamp_seconds", "gauge", help, last.unwrap_or(0));
-        let name = "corelog_core_silent_seconds";
-        self.family(name, "gauge", "Time since each core last ran its tasks; the last one keeps the metadata.");
+        let name = "corelog_core_stall_seconds";
+        self.family(
+            name,
+            "gauge",
+            "Seconds since each core last ran its tasks. The highest index is the metadata core.",
+        );
         for (index, core) in self.cores.iter().enumerate() {
             self.sample(name, &label("core", &index.to_string()), super::since(core, node.now).as_secs_f64());
         }
-        self.family("corelog_build_info", "gauge", "1, with the version.");
+        self.family("corelog_build_info", "gauge", "Always 1. The label gives the Corelog version.");
         self.sample("corelog_build_info", &label("version", env!("CARGO_PKG_VERSION")), 1);
     }
 
     fn process(&mut self, process: &ProcessFigures) {
         let cpu = process.cpu_seconds;
-        self.one_if_known("process_cpu_seconds_total", "counter", "Processor time of this process.", cpu);
+        self.one_if_known(
+            "process_cpu_seconds_total",
+            "counter",
+            "User and system CPU time of this process in seconds.",
+            cpu,
+        );
         let resident = process.resident_bytes;
-        self.one_if_known("process_resident_memory_bytes", "gauge", "Memory of this process.", resident);
+        self.one_if_known(
+            "process_resident_memory_bytes",
+            "gauge",
+            "Resident memory of this process in bytes.",
+            resident,
+        );
         self.one_if_known("process_open_fds", "gauge", "Open file descriptors.", process.open_descriptors);
-        self.one_if_known("process_max_fds", "gauge", "The most there may be.", process.most_descriptors);
-        self.one_if_known("process_threads", "gauge", "Threads of this process.", process.threads);
+        self.one_if_known(
+            "process_max_fds",
+            "gauge",
+            "Maximum number of open file descriptors.",
+            process.most_descriptors,
+        );
+        self.one_if_known("process_threads", "gauge", "Threads in this process.", process.threads);
     }
 }
 
@@ -346,25 +380,25 @@ fn label(key: &str, value: &str) -> String {
 
 fn class_name(class: Class) -> &'static str {
     match class {
-        Class::ReceivedSmall => "received_small",
-        Class::Received => "received",
-        Class::ReceivedLarge => "received_large",
-        Class::AnswersSmall => "answers_small",
-        Class::Answers => "answers",
+        Class::ReceivedSmall => "requests_small",
+        Class::Received => "requests",
+        Class::ReceivedLarge => "requests_large",
+        Class::AnswersSmall => "responses_small",
+        Class::Answers => "responses",
         Class::Undrained => "undrained",
         Class::TailCache => "tail_cache",
         Class::Partitions => "partitions",
         Class::Compaction => "compaction",
-        Class::AnswersWaiting => "answers_waiting",
+        Class::AnswersWaiting => "responses_waiting",
         Class::OpenSegments => "open_segments",
         Class::Connections => "connections",
         Class::Producers => "producers",
         Class::FetchSessions => "fetch_sessions",
         Class::ShareSessions => "share_sessions",
-        Class::Waiters => "waiters",
+        Class::Waiters => "purgatory",
         Class::Groups => "groups",
         Class::Transactions => "transactions",
         Class::Indexes => "indexes",
-        Class::Replies => "replies",
+        Class::Replies => "request_processing",
     }
 }

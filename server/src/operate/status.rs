@@ -29,7 +29,7 @@ struct Status {
     under_replicated: usize,
     under_min_isr: usize,
     leaderless: usize,
-    not_whole: Vec<Partition>,
+    unhealthy_partitions: Vec<Partition>,
 }
 
 #[derive(Default, Serialize)]
@@ -124,7 +124,7 @@ impl Status {
                         (it.isr_nodes.len() < it.replica_nodes.len(), Some(it.leader_id).filter(|id| *id >= 0));
                     self.under_replicated += usize::from(is_short);
                     self.leaderless += usize::from(leader.is_none());
-                    self.not_whole.extend((is_short || leader.is_none()).then(|| Partition {
+                    self.unhealthy_partitions.extend((is_short || leader.is_none()).then(|| Partition {
                         topic: topic.name.as_deref().unwrap_or_default().to_owned(),
                         partition: it.partition_index,
                         leader,
@@ -135,13 +135,15 @@ impl Status {
                 }
             }
             // The worst come first.
-            self.not_whole.sort_by_key(|it| (it.leader.is_some(), it.isr.len(), it.topic.clone(), it.partition));
+            self.unhealthy_partitions
+                .sort_by_key(|it| (it.leader.is_some(), it.isr.len(), it.topic.clone(), it.partition));
             Ok(())
         })
     }
 
     fn count_under_min_isr(&mut self, admin: &mut Admin) -> Result<(), String> {
-        let mut least: BTreeMap<&str, usize> = self.not_whole.iter().map(|it| (it.topic.as_str(), 1)).collect();
+        let mut least: BTreeMap<&str, usize> =
+            self.unhealthy_partitions.iter().map(|it| (it.topic.as_str(), 1)).collect();
         let resource = |topic: &&str| DescribeConfigsResource {
             resource_type: TOPIC,
             resource_name: topic.to_string().into(),
@@ -156,7 +158,7 @@ impl Status {
             Ok(())
         })?;
         let is_under = |it: &&Partition| it.isr.len() < least[it.topic.as_str()].min(it.replicas.len());
-        self.under_min_isr = self.not_whole.iter().filter(is_under).count();
+        self.under_min_isr = self.unhealthy_partitions.iter().filter(is_under).count();
         Ok(())
     }
 
@@ -164,7 +166,7 @@ impl Status {
         (self.controller, self.controller_epoch) = (Some(quorum.leader), Some(quorum.term));
         self.metadata_offset = Some(quorum.end - 1);
         for it in quorum.nodes.iter().filter(|it| it.is_voter || it.is_heard) {
-            let state = if it.is_heard { "up" } else { "silent" };
+            let state = if it.is_heard { "up" } else { "unresponsive" };
             let node = nodes.entry(it.id).or_insert_with(|| Node { id: it.id, state, ..Node::default() });
             let is_replaced = !it.is_heard && quorum.observer(it.id).is_some();
             node.roles.extend(it.is_voter.then_some(if is_replaced { "controller(lost disk)" } else { "controller" }));
@@ -194,18 +196,18 @@ impl Status {
                 "Partitions: {partitions}; under-replicated {under_replicated}, under min ISR {under_min_isr}, leaderless {leaderless}"
             ),
         ];
-        if !self.not_whole.is_empty() {
+        if !self.unhealthy_partitions.is_empty() {
             let row = |it: &Partition| {
                 let (name, epoch) = (format!("{}-{}", it.topic, it.partition), it.leader_epoch.to_string());
                 [name, cell(&it.leader), epoch, format!("{:?}", it.replicas), format!("{:?}", it.isr)]
             };
             parts.push(columns(
                 ["PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"],
-                self.not_whole.iter().take(MOST_SHOWN).map(row),
+                self.unhealthy_partitions.iter().take(MOST_SHOWN).map(row),
             ));
         }
-        if self.not_whole.len() > MOST_SHOWN {
-            parts.push(format!("And {} more, which --json names.", self.not_whole.len() - MOST_SHOWN));
+        if self.unhealthy_partitions.len() > MOST_SHOWN {
+            parts.push(format!("And {} more, which --json names.", self.unhealthy_partitions.len() - MOST_SHOWN));
         }
         parts.join("\n\n")
     }

@@ -194,7 +194,7 @@ impl Cluster {
 fn is_whole(status: &Value) -> bool {
     let is_up = |node: &Value| node["state"] == "up";
     status["controller"].is_i64()
-        && status["not_whole"] == Value::Array(Vec::new())
+        && status["unhealthy_partitions"] == Value::Array(Vec::new())
         && status["nodes"].as_array().is_some_and(|all| all.iter().all(is_up))
 }
 
@@ -288,11 +288,13 @@ fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back(
     let data = cluster.folders[0].data().display().to_string();
     let refusal = cluster.run(&["metadata", "force-standalone", &data]).expect_err("nothing is typed");
     assert!(refusal.contains("nothing is changed"), "{refusal}");
-    let refusal = cluster.run(&["cluster", "abandon-founding", &data]).expect_err("it has entries");
+    let refusal = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("it has entries");
     assert!(refusal.contains("force-standalone"), "{refusal}");
     cluster.run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")]).expect("it is a voter");
     cluster.restart(0);
-    cluster.await_status(0, "a leader", |status| status["controller"] == 0 && status["not_whole"][0]["leader"] == 0);
+    cluster.await_status(0, "a leader", |status| {
+        status["controller"] == 0 && status["unhealthy_partitions"][0]["leader"] == 0
+    });
 
     // They are a majority of the quorum that was.
     (1..3).for_each(|number| cluster.start(number, &[]));

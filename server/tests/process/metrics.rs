@@ -132,10 +132,10 @@ fn what_clients_do_is_counted() {
     assert_eq!(grown("corelog_stage_seconds_count{stage=\"append\"}"), 3.0);
     assert!(grown("corelog_stage_seconds_count{stage=\"receive\"}") >= 5.0);
     assert!(grown("corelog_stage_seconds_count{stage=\"respond\"}") >= 5.0);
-    assert!(grown("corelog_journal_groups_total") >= 3.0);
+    assert!(grown("corelog_journal_commit_groups_total") >= 3.0);
     assert!(grown("corelog_journal_appended_bytes_total") > 300.0);
     assert_eq!(grown("corelog_connections_accepted_total"), 2.0);
-    assert_eq!(grown("corelog_requests_refused_total{reason=\"malformed\"}"), 1.0);
+    assert_eq!(grown("corelog_requests_rejected_total{reason=\"malformed\"}"), 1.0);
     assert_eq!(after.value("corelog_acknowledged_not_durable_records"), 0.0);
     let is_bucket = |name: &&String| name.starts_with("corelog_request_seconds_bucket{api=\"Produce\"");
     let buckets: Vec<_> = after.samples.keys().filter(is_bucket).collect();

@@ -463,6 +463,14 @@ impl Serve {
                 return Err(format!("{name} is {id}, and the node's id is {flag} elsewhere; leave one of them out."));
             }
         }
+        if let Some(roles) = configs.get("process.roles").filter(|roles| !roles.is_empty())
+            && let Some(other) = self.roles.replace(roles.clone())
+            && cluster::parse_roles(&other)? != cluster::parse_roles(roles)?
+        {
+            return Err(format!(
+                "process.roles is {roles}, but the roles are also set to {other}; remove one of them."
+            ));
+        }
         fill_list(&mut self.listen, configs.remove("listeners"));
         fill_list(&mut self.advertise, configs.remove("advertised.listeners"));
         // Nodes have a port of their own for each other.
@@ -787,7 +795,7 @@ mod tests {
     fn kafkas_file_is_read_as_it_is() {
         let read = |more: &str| {
             let file = "process.roles=broker,controller\nnode.id=2\nlog.dirs=/a, /b\ncontroller.listener.names=CONTROLLER\n\
-                listeners=OUT://:9092,CONTROLLER://127.0.0.1:9093\nadvertised.listeners=out://b:1\nnum.io.threads=8\nzookeeper.connect=z\n\
+                listeners=OUT://:9092,CONTROLLER://127.0.0.1:9093\nadvertised.listeners=out://b:1\nnum.io.threads=8\nno.such.setting=z\n\
                 listener.security.protocol.map=OUT:SASL_SSL,CONTROLLER:SSL\nnum.partitions : \\\n 3\n";
             settings(&["--config", "server.properties"], Some(&format!("{file}{more}")))
         };
@@ -809,6 +817,59 @@ mod tests {
         ] {
             assert!(read(line).expect_err(line).contains(remedy), "{line}");
         }
+    }
+
+    /// Reads the properties file of a combined node that listens on `host`. Lines in `extra` replace earlier ones.
+    fn node_on(host: &str, extra: &str) -> Result<Settings, String> {
+        let file = format!(
+            "process.roles=broker,controller\nnode.id=1\ncontroller.listener.names=CONTROLLER\n\
+             listeners=PLAINTEXT://127.0.0.1:9092,CONTROLLER://{host}:9093\n{extra}"
+        );
+        settings(&["--config", "server.properties"], Some(&file))
+    }
+
+    #[test]
+    fn only_the_node_named_by_the_bootstrap_servers_starts_without_voters() {
+        for (host, servers, starts) in [
+            ("127.0.0.11", "127.0.0.11:9093", true),
+            ("127.0.0.12", "127.0.0.11:9093", false),
+            ("127.0.0.13", "127.0.0.11:9093", false),
+            ("127.0.0.11", "127.0.0.11:9193", false),
+            ("127.0.0.11", "127.0.0.11:9093,127.0.0.12:9093", false),
+            ("", "localhost:9093", true),
+            ("", "192.0.2.1:9093", false),
+            ("", "192.0.2.1:9093\nadvertised.listeners=CONTROLLER://192.0.2.1:9093", true),
+            ("", "192.0.2.1:9093\nadvertised.listeners=CONTROLLER://192.0.2.2:9093", false),
+        ] {
+            match node_on(host, &format!("controller.quorum.bootstrap.servers={servers}")) {
+                Ok(node) => assert!(starts && node.cluster.is_none(), "{host} {servers}"),
+                Err(error) => assert!(!starts && error.contains("controller.quorum.voters"), "{host}: {error}"),
+            }
+        }
+    }
+
+    #[test]
+    fn settings_that_imply_other_nodes_never_start_a_separate_cluster() {
+        for extra in [
+            "process.roles=controller\nlisteners=CONTROLLER://:9093\ncontroller.quorum.bootstrap.servers=localhost:9093",
+            "process.roles=broker",
+            "zookeeper.connect=zk:2181",
+            "controller.quorum.auto.join.enable=true",
+            "controller.quorum.voters=1@127.0.0.1:9093\ncontroller.quorum.bootstrap.servers=192.0.2.1:9093",
+        ] {
+            assert!(node_on("127.0.0.1", extra).expect_err(extra).contains("controller.quorum.voters"), "{extra}");
+        }
+        for (flags, file, remedy) in [
+            (&["--roles", "broker"][..], None, "--controllers"),
+            (&["--set", "process.roles=controller"], None, "--controllers"),
+            (&[], Some("process.roles = \"broker\""), "--controllers"),
+            (&["--roles", "broker,controller", "--set", "process.roles=broker"], None, "remove one"),
+            (&["--controllers", "1@192.0.2.1:9093", "--cluster-listen", "127.0.0.1:9093"], None, "--node-id"),
+        ] {
+            assert!(settings(flags, file).expect_err(remedy).contains(remedy), "{flags:?}");
+        }
+        let flags = ["--controllers", "1@127.0.0.1:9093", "--set", "process.roles=controller"];
+        assert!(!settings(&flags, None).expect("a dedicated controller").is_broker);
     }
 
     #[test]

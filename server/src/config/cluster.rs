@@ -22,9 +22,16 @@ impl Serve {
                 || self.cluster_advertise.is_some()
                 || self.controller_listen.is_some()
                 || self.cluster_secret.is_some()
-                || !is_broker
             {
                 return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
+            }
+            if roles.is_some_and(|roles| roles != (true, true)) {
+                return Err(format!(
+                    "This node has only the {} role (process.roles or --roles), but no controllers are configured. \
+                     List them as ID@HOST:PORT in --controllers (controller.quorum.voters in a properties file), or \
+                     use the roles broker,controller to run a single node.",
+                    if is_broker { "broker" } else { "controller" }
+                ));
             }
             return Ok((None, true));
         };
@@ -33,6 +40,14 @@ impl Serve {
         if listed.is_some() && roles.is_some_and(|(_, is_controller)| !is_controller) {
             return Err(format!(
                 "Node {node_id} is in --controllers; add controller to --roles, or give it another --node-id."
+            ));
+        }
+        // Every node that relied on the default id would act as the only voter and bootstrap its own cluster.
+        let listens_elsewhere = listed.zip(self.cluster_listen.as_deref()).is_some_and(|(listed, own)| listed != own);
+        if self.node_id.is_none() && controllers.len() == 1 && listens_elsewhere {
+            return Err(format!(
+                "This node has no id, and the default id would make it the only controller ({list}). Give every node \
+                 its own node.id or --node-id."
             ));
         }
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
@@ -75,7 +90,7 @@ impl Serve {
 }
 
 /// Reads `--roles`: whether it is a broker, and whether a controller.
-fn parse_roles(text: &str) -> Result<(bool, bool), String> {
+pub(super) fn parse_roles(text: &str) -> Result<(bool, bool), String> {
     let roles: Vec<&str> = text.split(',').map(str::trim).collect();
     match roles.iter().all(|role| ["broker", "controller"].contains(role)) {
         true => Ok((roles.contains(&"broker"), roles.contains(&"controller"))),

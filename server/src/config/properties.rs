@@ -3,6 +3,8 @@
 //! The invariant: each of its settings acts, or is named in one warning, or refuses the start because leaving it out would let in
 //! whom Kafka keeps out.
 
+use std::net::{SocketAddr, ToSocketAddrs};
+
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::{broker_configs, config_docs};
 
@@ -10,6 +12,9 @@ use super::listeners::{protocol_of, split};
 use super::{Serve, fill};
 use crate::security::listener::Protocol;
 use crate::security::scope::{Configs, Scope};
+
+const VOTERS: &str = "controller.quorum.voters";
+const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
 /// Settings that begin so say who is let in, unless they are [`HARMLESS`].
 const OF_SECURITY: [&str; 7] =
@@ -104,17 +109,17 @@ impl Serve {
             own.first().map(|listener| split(listener).1)
         };
         let (listen, advertise) = (take("listeners"), take("advertised.listeners"));
-        let (roles, hints) =
-            (file.remove("process.roles"), file.remove("controller.quorum.bootstrap.servers").unwrap_or_default());
-        fill(&mut self.controllers, file.remove("controller.quorum.voters").filter(|voters| !voters.is_empty()));
+        fill(&mut self.roles, file.remove("process.roles").filter(|roles| !roles.is_empty()));
+        let voters = file.remove(VOTERS).filter(|voters| !voters.is_empty());
+        if self.controllers.is_none() {
+            check_quorum(file, voters.as_deref(), |server| is_own(server, listen.as_deref(), advertise.as_deref()))?;
+        }
+        file.remove(BOOTSTRAP_SERVERS);
+        fill(&mut self.controllers, voters);
         let between_brokers =
             ["inter.broker.listener.name", "security.inter.broker.protocol"].map(|name| file.remove(name));
         if self.controllers.is_none() {
-            let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-            let is_alone =
-                hints.is_empty() || !hints.contains(',') && listen.as_deref().and_then(port) == port(hints.trim());
-            let remedy = "controller.quorum.bootstrap.servers does not say which nodes found the cluster; list them with their ids in controller.quorum.voters, or in --controllers.";
-            return if is_alone { Ok(()) } else { Err(remedy.to_owned()) };
+            return Ok(());
         }
         let mut listeners = names.split(',').chain(between_brokers.iter().flatten().map(String::as_str));
         self.wants_secure_nodes =
@@ -126,9 +131,54 @@ impl Serve {
             .filter_map(|name| Some((broker_configs::prefix_of(CLUSTER_LISTENER) + name, own.text(name)?.to_owned())))
             .collect();
         file.extend(stores);
-        fill(&mut self.roles, roles);
         fill(&mut self.cluster_listen, listen);
         fill(&mut self.cluster_advertise, advertise);
         Ok(())
     }
+}
+
+/// Rejects a file that places this node in a cluster which `voters` does not describe. Such a node would otherwise
+/// bootstrap a separate cluster and accept writes.
+fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
+    const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
+                          --controllers) on every node. To run a single node, remove the setting.";
+    // Bootstrap needs every listed voter, so with several voters no node can start a cluster by itself.
+    if voters.is_some_and(|voters| voters.contains(',')) {
+        return Ok(());
+    }
+    let voter = voters.and_then(|voter| voter.split_once('@')).map(|(_, address)| address.trim());
+    let servers = file.get(BOOTSTRAP_SERVERS).into_iter().flat_map(|list| list.split(','));
+    let servers: Vec<&str> = servers.map(str::trim).filter(|server| !server.is_empty()).collect();
+    if servers.len() > 1 || servers.iter().any(|server| Some(*server) != voter && !is_own(server)) {
+        return Err(format!(
+            "{BOOTSTRAP_SERVERS}={} names a controller other than this node's controller listener, and Corelog cannot \
+             join a cluster through this setting. {REMEDY}",
+            servers.join(",")
+        ));
+    }
+    if voters.is_some() || !servers.is_empty() {
+        return Ok(());
+    }
+    let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
+    match file.iter().find(|(name, value)| implies_cluster(name) && !value.is_empty()) {
+        Some((name, _)) => Err(format!("{name} implies a cluster, but no controllers are configured. {REMEDY}")),
+        None => Ok(()),
+    }
+}
+
+/// Whether `server` is certain to be this node's controller listener, given its bound and advertised addresses.
+/// A wildcard listener matches only loopback addresses: any other address could belong to another machine.
+fn is_own(server: &str, listen: Option<&str>, advertise: Option<&str>) -> bool {
+    let Some(listen) = listen else { return false };
+    if server.eq_ignore_ascii_case(listen) || advertise.is_some_and(|own| server.eq_ignore_ascii_case(own)) {
+        return true;
+    }
+    let resolve = |address: &str| address.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
+    let (targets, bound) = (resolve(server), resolve(listen));
+    let reaches_listener = |target: &SocketAddr| {
+        let is_wildcard = |own: &SocketAddr| own.ip().is_unspecified() && own.port() == target.port();
+        bound.contains(target) || (target.ip().is_loopback() && bound.iter().any(is_wildcard))
+    };
+    // One DNS name can stand for all controllers, so no address may lead to another machine.
+    targets.iter().any(reaches_listener) && targets.iter().all(|it| reaches_listener(it) || it.ip().is_loopback())
 }

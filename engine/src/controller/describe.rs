@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::ConfigResource;
 use crate::metadata::configs::broker_configs::{
-    self, BROKER_CONFIGS, BrokerConfigDef, BrokerValues, ConfigSource, INTERNAL_CONFIGS, Level, Settings, Update,
+    self, BROKER_CONFIGS, BrokerConfigDef, BrokerValues, ConfigSource, INTERNAL_CONFIGS, Level, MIN_INSYNC_REPLICAS,
+    Settings, Update,
 };
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
@@ -58,7 +59,10 @@ pub fn describe(
         ConfigResource::Topic(name) => {
             let topic =
                 image.topic(name).ok_or_else(|| Refusal::new(ErrorCode::UnknownTopicOrPartition, String::new()))?;
-            Ok(topic_entries(&topic.configs, &image.broker_values(settings)))
+            let entries = topic_entries(&topic.configs, &image.broker_values(settings));
+            // Partitions can differ in replica count. Report the minimum that all of them guarantee.
+            let default = topic.partitions.iter().map(|state| state.effective_min_isr(None)).min().unwrap_or(1);
+            Ok(with_min_isr(entries, image.inherited_min_isr(name), default))
         }
         ConfigResource::Broker(name) if name.is_empty() => Ok(cluster_entries(image)),
         ConfigResource::Broker(name) => {
@@ -88,7 +92,8 @@ pub fn describe(
 
 /// All configs of a topic that has none of its own, sorted by name.
 pub fn topic_defaults(image: &MetadataImage, settings: &Settings) -> Vec<ConfigEntry> {
-    topic_entries(&Default::default(), &image.broker_values(settings))
+    let entries = topic_entries(&Default::default(), &image.broker_values(settings));
+    with_min_isr(entries, image.broker_min_isr(MIN_INSYNC_REPLICAS), 1)
 }
 
 /// All configs of a subscription to metrics.
@@ -152,11 +157,41 @@ fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
     TOPIC_CONFIGS.iter().map(|def| topic_entry(def, own, broker)).collect()
 }
 
-/// Those of them that are among `own`.
-pub(crate) fn own_topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
-    let mut entries = Vec::with_capacity(own.len());
-    let defs = TOPIC_CONFIGS.iter().filter(|def| own.contains_key(def.config.name));
-    entries.extend(defs.map(|def| topic_entry(def, own, broker)));
+/// The entries of a new topic that can differ from [`topic_defaults`]: its overrides, and a minimum ISR size that
+/// depends on its replication factor.
+pub(super) fn new_topic_entries(
+    image: &MetadataImage,
+    settings: &Settings,
+    topic: &str,
+    own: &BTreeMap<String, String>,
+    default_min: usize,
+) -> Vec<ConfigEntry> {
+    let broker = image.broker_values(settings);
+    let can_differ = |name: &str| own.contains_key(name) || (name == MIN_INSYNC_REPLICAS && default_min > 1);
+    let mut entries = Vec::with_capacity(own.len() + usize::from(default_min > 1));
+    let defs = TOPIC_CONFIGS.iter().filter(|def| can_differ(def.config.name));
+    entries.extend(defs.map(|def| topic_entry(def, own, &broker)));
+    with_min_isr(entries, image.inherited_min_isr(topic), default_min)
+}
+
+/// Makes the `min.insync.replicas` entry report the enforced value, which can come from another node's configuration
+/// (`inherited`) or from the replication factor (`default`).
+fn with_min_isr(
+    mut entries: Vec<ConfigEntry>,
+    inherited: Option<(usize, ConfigSource)>,
+    default: usize,
+) -> Vec<ConfigEntry> {
+    if let Some(entry) = entries.iter_mut().find(|entry| entry.name == MIN_INSYNC_REPLICAS) {
+        for (value, source) in [(default, ConfigSource::Default)].into_iter().chain(inherited) {
+            entry.synonyms.retain(|synonym| synonym.source != source);
+            entry.synonyms.push(ConfigSynonym { name: entry.name.clone(), value: Some(value.to_string()), source });
+        }
+        if let Some((_, source)) = inherited {
+            entry.synonyms.retain(|synonym| synonym.source == ConfigSource::DynamicTopic || synonym.source >= source);
+        }
+        entry.synonyms.sort_by_key(|synonym| synonym.source);
+        (entry.value, entry.source) = (entry.synonyms[0].value.clone(), entry.synonyms[0].source);
+    }
     entries
 }
 

@@ -9,9 +9,7 @@ use super::brokers::change_partitions;
 use super::placement;
 use super::request::shown;
 use super::seats::Change;
-use super::topics::default_min_insync;
 use crate::coordinator::Kind;
-use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal};
@@ -95,16 +93,6 @@ pub(super) async fn tend(context: &mut Context<'_>) {
         let allows_unclean = image.allows_unclean_election(topic, settings);
         let kind = Kind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
         let factor = kind.map_or(0, |kind| placement::internal_factor(image, settings, kind));
-        let settled = |state: &PartitionState| if state.is_being_reassigned() { 0 } else { state.replicas.len() };
-        // As if it had been made with them.
-        if kind.is_some()
-            && !topic.configs.contains_key(MIN_INSYNC_REPLICAS)
-            && let value @ Some(_) = topic.partitions.iter().map(settled).min().and_then(default_min_insync)
-        {
-            let name = MIN_INSYNC_REPLICAS.to_owned();
-            context.records.push(MetadataRecord::TopicConfig { topic_id: topic.id, name, value });
-            continue;
-        }
         if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
             continue;
         }

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 
 use super::Context;
 use super::request::shown;
-use crate::metadata::configs::broker_configs::{MIN_INSYNC_REPLICAS, Settings};
+use crate::metadata::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS};
 use crate::metadata::features::{
     ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, STREAMS_VERSION, find, level,
 };
 use crate::metadata::image::MetadataImage;
+use crate::metadata::min_isr::MIN_ISR_VERSION;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ErrorCode, Refusal};
 
@@ -48,7 +49,7 @@ pub(super) async fn update(
         if update.level != current {
             records.push(MetadataRecord::Feature { name: update.name.clone(), level: update.level });
             if update.name == ELIGIBLE_LEADER_REPLICAS_VERSION && current == 0 {
-                records.extend(min_insync_replicas(context.image, context.settings));
+                records.extend(clear_per_broker_min_isr(context.image));
             }
         }
     }
@@ -58,17 +59,45 @@ pub(super) async fn update(
     Ok(())
 }
 
-/// The records by which `min.insync.replicas` becomes the cluster's matter: all brokers get the value that this one was
-/// started with, unless they have one, and no broker has its own.
-pub(super) fn min_insync_replicas(image: &MetadataImage, settings: &Settings) -> Vec<MetadataRecord> {
-    let record = |broker, value| MetadataRecord::BrokerConfig { broker, name: MIN_INSYNC_REPLICAS.to_owned(), value };
-    let mut records = Vec::new();
-    if !image.cluster_configs.contains_key(MIN_INSYNC_REPLICAS) {
-        let started_with = settings.static_configs.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
-        records.push(record(None, Some(started_with.to_owned())));
-    }
+/// Removes per-broker values of `min.insync.replicas`, as Kafka does when ELR is enabled.
+fn clear_per_broker_min_isr(image: &MetadataImage) -> impl Iterator<Item = MetadataRecord> {
     let own = image.broker_configs.iter().filter(|(_, configs)| configs.contains_key(MIN_INSYNC_REPLICAS));
-    records.extend(own.map(|(broker, _)| record(Some(*broker), None)));
+    own.map(|(broker, _)| clear_min_isr(Some(*broker)))
+}
+
+fn clear_min_isr(broker: Option<i32>) -> MetadataRecord {
+    MetadataRecord::BrokerConfig { broker, name: MIN_INSYNC_REPLICAS.to_owned(), value: None }
+}
+
+pub(super) fn enable_min_isr_version() -> MetadataRecord {
+    MetadataRecord::Feature { name: MIN_ISR_VERSION.to_owned(), level: 1 }
+}
+
+/// Enables [`MIN_ISR_VERSION`] in an older cluster once every node supports it. No topic's minimum decreases.
+///
+/// A cluster-level value of 1 is removed: bootstrap used to write it, and it would hide static values and the default.
+/// Topic overrides stay, because those written at topic creation look the same as an operator's.
+pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
+    let supports = |id: &i32| image.profiles.get(id).is_some_and(|profile| profile.supports(MIN_ISR_VERSION, 1));
+    let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);
+    if !image.has_legacy_min_isr() || !all_support() {
+        return Vec::new();
+    }
+    let mut records = vec![enable_min_isr_version()];
+    if image.broker_min_isr(MIN_INSYNC_REPLICAS) == Some((1, ConfigSource::DynamicDefaultBroker)) {
+        records.push(clear_min_isr(None));
+    }
+    let mut upgraded = image.clone();
+    records.iter().for_each(|record| upgraded.apply(record).expect("these records fit any image"));
+    // A setting that was ignored so far may be lower than the cluster-level value.
+    for topic in image.topics.values() {
+        if let Some((old, new)) = image.min_insync_replicas(topic).zip(upgraded.min_insync_replicas(topic))
+            && new < old
+        {
+            let (name, value) = (MIN_INSYNC_REPLICAS.to_owned(), Some(old.to_string()));
+            records.push(MetadataRecord::TopicConfig { topic_id: topic.id, name, value });
+        }
+    }
     records
 }
 

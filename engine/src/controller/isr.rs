@@ -10,7 +10,7 @@ use super::seats::{Change, is_pending};
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{IsrChange, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::metadata::{MetadataImage, MetadataRecord, min_isr};
 use crate::protocol::{ErrorCode, Uuid};
 
 /// One result for each change.
@@ -69,15 +69,15 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
 pub(super) async fn follow_min(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
     let mut topics = BTreeSet::new();
     for record in &context.records {
-        match record {
-            MetadataRecord::TopicConfig { topic_id, name, .. } if name == MIN_INSYNC_REPLICAS => {
-                topics.insert(*topic_id);
-            }
-            MetadataRecord::BrokerConfig { name, .. } if name == MIN_INSYNC_REPLICAS => {
-                topics.extend(after.topics.keys())
-            }
-            _ => {}
+        if let MetadataRecord::TopicConfig { topic_id, name, .. } = record
+            && name == MIN_INSYNC_REPLICAS
+        {
+            topics.insert(*topic_id);
         }
+    }
+    // Inherited values also change when a node joins, leaves or restarts with a different configuration.
+    if min_isr::setting_names().any(|name| context.image.broker_min_isr(name) != after.broker_min_isr(name)) {
+        topics.extend(after.topics.keys());
     }
     let mut records = Vec::new();
     for (old, topic) in topics.iter().filter_map(|id| context.image.topics.get(id).zip(after.topics.get(id))) {

@@ -198,7 +198,13 @@ impl Controller {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
-        let after = self.with(&context.records);
+        let mut after = self.with(&context.records);
+        // The upgrade accompanies the change that makes it possible, so that read-only requests write nothing.
+        if !context.records.is_empty() {
+            let upgrade = features::upgrade_min_isr(&after.image);
+            after = after.with(&upgrade);
+            context.records.extend(upgrade);
+        }
         let following = isr::follow_min(&context, &after.image).await;
         let after = after.with(&following);
         context.records.extend(following);
@@ -241,9 +247,7 @@ impl Controller {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        let mut records = vec![MetadataRecord::Cluster { id: cluster_id().to_string() }];
-        records.extend(features::min_insync_replicas(&self.image, &self.settings));
-        records
+        vec![MetadataRecord::Cluster { id: cluster_id().to_string() }, features::enable_min_isr_version()]
     }
 
     /// Applies records of the log, the last of which has this offset.

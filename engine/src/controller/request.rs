@@ -302,7 +302,7 @@ pub struct NewTopicState {
     pub partitions: i32,
     /// How many replicas each has.
     pub replication_factor: i16,
-    /// The configs that are its own, sorted by name. Who asks knows the others: see [`super::topic_defaults`].
+    /// The configs specific to this topic, sorted by name. For the others, see [`super::topic_defaults`].
     pub configs: Vec<ConfigEntry>,
 }
 

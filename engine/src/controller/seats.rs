@@ -17,7 +17,7 @@ pub(super) fn is_pending(image: &MetadataImage, state: &PartitionState) -> bool 
 pub(super) struct Change<'a> {
     /// Has the brokers as they are after it.
     image: &'a MetadataImage,
-    min_insync_replicas: usize,
+    min_insync_replicas: Option<usize>,
     before: &'a PartitionState,
     after: PartitionState,
     /// Those that have all that is committed, and keep it.
@@ -29,7 +29,11 @@ pub(super) struct Change<'a> {
 
 impl<'a> Change<'a> {
     /// Nothing is changed yet.
-    pub(super) fn of(image: &'a MetadataImage, before: &'a PartitionState, min_insync_replicas: usize) -> Change<'a> {
+    pub(super) fn of(
+        image: &'a MetadataImage,
+        before: &'a PartitionState,
+        min_insync_replicas: Option<usize>,
+    ) -> Change<'a> {
         let (after, complete) = (before.clone(), before.seats().collect());
         Change { image, min_insync_replicas, before, after, complete, successor: None, is_new_epoch_due: false }
     }

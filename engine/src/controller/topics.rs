@@ -14,6 +14,7 @@ use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::configs::topic_configs;
 use crate::metadata::image::Topic;
+use crate::metadata::min_isr::default_min_isr;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataRecord, is_internal, random_id};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
@@ -121,11 +122,6 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
     results
 }
 
-/// What a topic with so many replicas gets unless it says otherwise: acknowledged by all must mean more than one where there are three.
-pub(super) fn default_min_insync(replication_factor: usize) -> Option<String> {
-    (replication_factor >= 3).then(|| "2".to_owned())
-}
-
 fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
@@ -137,10 +133,14 @@ fn create_one(
     let replicas = placement::of_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
     room.take(&topic.name, replicas.len())?;
-    if let Some(least) = default_min_insync(replication_factor) {
-        settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(least);
+    let default_min = default_min_isr(replication_factor);
+    // During a rolling upgrade, an override is the only way to make older nodes apply the default.
+    if context.image.has_legacy_min_isr()
+        && context.image.inherited_min_isr(&topic.name).is_some_and(|(min, _)| min < default_min)
+    {
+        settings.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert(default_min.to_string());
     }
-    let configs = describe::own_topic_entries(&settings, &context.image.broker_values(context.settings));
+    let configs = describe::new_topic_entries(context.image, context.settings, &topic.name, &settings, default_min);
     let id = if validate_only { Uuid::ZERO } else { new_id(context) };
     let state = NewTopicState {
         id,

@@ -29,6 +29,8 @@ pub struct Profile {
     pub controller_endpoint: Option<Endpoint>,
     /// Of a broker: a number on its disk, which grows while it runs. A disk with a smaller one is an older copy.
     pub age: u64,
+    /// The minimum ISR sizes in the node's static configuration, by setting name.
+    pub static_min_isr: BTreeMap<String, i16>,
 }
 
 impl Profile {

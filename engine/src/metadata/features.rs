@@ -5,6 +5,7 @@
 
 use super::brokers::{Endpoint, Profile};
 use super::image::MetadataImage;
+use super::min_isr::MIN_ISR_VERSION;
 
 /// Whether replicas that have all that was acknowledged are known when they are not in sync (KIP-966), from level 1
 /// on. `min.insync.replicas` is then the cluster's matter and its topics', not a broker's.
@@ -58,8 +59,9 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
 
 /// That of a node of this build.
 pub(crate) fn own_profile(controller_endpoint: Option<Endpoint>) -> Profile {
-    let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max)).collect();
-    Profile { features, controller_endpoint, age: 0 }
+    let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
+    let features = features.chain([(MIN_ISR_VERSION.to_owned(), 0..=1)]).collect();
+    Profile { features, controller_endpoint, ..Profile::default() }
 }
 
 /// A finalised level that this build cannot run with, and its feature.

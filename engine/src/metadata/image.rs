@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::acls::Acls;
 use super::brokers::{Broker, Profile, Voter};
-use super::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Settings};
+use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
 use super::partitions::PartitionState;
@@ -139,12 +139,6 @@ impl MetadataImage {
     /// The process that is registered as the broker.
     pub fn incarnation(&self, broker: i32) -> Option<Uuid> {
         self.brokers.get(&broker).map(|broker| broker.incarnation)
-    }
-
-    /// A topic's `min.insync.replicas`. No single broker's value counts: the controller and all leaders have to agree on it.
-    pub fn min_insync_replicas(&self, topic: &Topic) -> usize {
-        let value = topic.configs.get(MIN_INSYNC_REPLICAS).or_else(|| self.cluster_configs.get(MIN_INSYNC_REPLICAS));
-        value.and_then(|value| value.trim().parse().ok()).unwrap_or(1)
     }
 
     /// A topic's `unclean.leader.election.enable`, for who was started with `settings`.

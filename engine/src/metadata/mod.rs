@@ -9,6 +9,7 @@ pub mod configs;
 mod delta;
 pub mod features;
 pub mod image;
+pub(crate) mod min_isr;
 pub mod partitions;
 pub mod quotas;
 pub mod records;

@@ -3,6 +3,7 @@
 //! A *seat* is a place in the ISR or the ELR. The invariant (S4 of the model `replication`): whoever has one has every committed
 //! record on stable storage.
 
+use super::min_isr::default_min_isr;
 use crate::protocol::Uuid;
 
 /// In the place of a broker's id: nobody.
@@ -68,9 +69,13 @@ impl PartitionState {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
-    /// With fewer in the ISR nothing is committed, where the topic's `min.insync.replicas` is that.
-    pub fn effective_min_isr(&self, min_insync_replicas: usize) -> usize {
-        min_insync_replicas.min(self.replicas.len())
+    /// The smallest ISR that can commit records, given the topic's configured `min.insync.replicas`.
+    ///
+    /// Replicas that a reassignment is still adding do not count towards the default. Otherwise growing from one
+    /// replica to three would block writes until a new replica had caught up.
+    pub fn effective_min_isr(&self, min_insync_replicas: Option<usize>) -> usize {
+        let default = || default_min_isr(self.replicas.len().saturating_sub(self.adding.len()));
+        min_insync_replicas.unwrap_or_else(default).min(self.replicas.len())
     }
 }
 

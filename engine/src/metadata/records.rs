@@ -5,6 +5,8 @@
 //! skipped, for whoever wrote it has told a client that it holds. New fields stand at the end, in a new version. A record is
 //! written in the oldest version that says all of it: so a broker that is alone writes what the builds before clusters read.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
@@ -12,6 +14,7 @@ use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, Resou
 use super::brokers::{Broker, Endpoint, Fence, Profile, Standing, Voter};
 use super::configs::broker_configs::may_be_shown;
 use super::configs::resource_configs::ResourceKind;
+use super::min_isr;
 use super::partitions::PartitionState;
 use super::quotas::{Entity, EntityType};
 use super::scram::{ScramCredential, ScramMechanism, Secret};
@@ -343,8 +346,11 @@ impl MetadataRecord {
                 out.put_i32(*id);
                 out.put_u64(profile.age);
                 put_endpoints(out, profile.controller_endpoint.as_slice());
-                out.put_u32(u32::try_from(profile.features.len()).expect("few features"));
-                for (name, levels) in &profile.features {
+                // Static minimums are stored in the feature list, where older builds keep and ignore unknown names.
+                let mut entries = profile.features.clone();
+                entries.extend(profile.static_min_isr.iter().map(|(name, value)| (name.clone(), *value..=*value)));
+                out.put_u32(u32::try_from(entries.len()).expect("few features"));
+                for (name, levels) in &entries {
                     put_text(out, name);
                     out.put_i16(*levels.start());
                     out.put_i16(*levels.end());
@@ -601,8 +607,10 @@ fn decode_profile(body: &mut Bytes) -> Option<MetadataRecord> {
     let (id, age, controller_endpoint) =
         (body.try_get_i32().ok()?, body.try_get_u64().ok()?, get_endpoints(body)?.pop());
     let feature = |body: &mut Bytes| Some((get_text(body)?, body.try_get_i16().ok()?..=body.try_get_i16().ok()?));
-    let features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<_>>()?;
-    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint, age } })
+    let mut features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<BTreeMap<_, _>>>()?;
+    let settings = min_isr::setting_names().filter_map(|name| features.remove_entry(name));
+    let static_min_isr = settings.map(|(name, value)| (name, *value.start())).collect();
+    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint, age, static_min_isr } })
 }
 
 fn put_credential(out: &mut BytesMut, credential: &ScramCredential) {

@@ -25,10 +25,11 @@ use crate::link::trust::Trust;
 use crate::log::PartitionId;
 use crate::log::recovery::log_checkpoint::LogRecord;
 use crate::log::recovery::{Piece, Recovered, RecoveredLog};
-use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Profile};
+use crate::metadata::configs::broker_configs::ConfigSource;
 use crate::metadata::features::own_profile;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::{MetadataImage, min_isr};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{Member, MemberConfig, News};
 use crate::quorum::storage::metadata_log::MetadataLog;
@@ -41,6 +42,8 @@ const NAMED_PARTITIONS: usize = 10;
 
 /// Between two looks at what the metadata say of this node.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
+const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// So often a disk is a step older.
 const AGE_STEP: Duration = Duration::from_mins(1);
 
@@ -229,7 +232,11 @@ impl Core {
             id,
             directory_id: member.joined().await.directory_id,
             address: for_nodes.expect("other nodes reach it").address(),
-            profile: Profile { age, ..own_profile(cluster.controller_endpoint.clone()) },
+            profile: Profile {
+                age,
+                static_min_isr: min_isr::static_values(&config.settings),
+                ..own_profile(cluster.controller_endpoint.clone())
+            },
         };
         let mut aged = self.io().now();
         loop {
@@ -299,11 +306,36 @@ impl Core {
         }
     }
 
+    /// Waits until the metadata holds this broker's static minimum ISR sizes, so that they apply to its first write.
+    /// Warns about each one that is overruled.
+    async fn wait_for_static_min_isr(&self, member: &Member) {
+        let (id, own) = (self.config().node_id, min_isr::static_values(&self.config().settings));
+        if own.is_empty() || !self.config().is_broker() {
+            return;
+        }
+        while member.image().profiles.get(&id).is_none_or(|profile| profile.static_min_isr != own) {
+            self.io().sleep(MIN_ISR_POLL_INTERVAL).await;
+        }
+        let image = member.image();
+        for (name, value) in own {
+            let reason = match image.broker_min_isr(&name) {
+                Some((effective, _)) if usize::try_from(value) == Ok(effective) => continue,
+                _ if image.has_legacy_min_isr() => "some nodes run an older version; upgrade or unregister them",
+                Some((_, ConfigSource::StaticBroker)) => "another node sets a higher value; use one value on all nodes",
+                _ => "a dynamic broker config takes precedence; change it with kafka-configs.sh",
+            };
+            tracing::warn!("the static setting {name}={value} is not in effect: {reason}");
+        }
+    }
+
     /// Answers when the cluster knows that.
     pub(super) async fn change_presence(self, from: usize, token: u64, presence: Presence) {
         let member = self.0.member.borrow().clone().expect("the start has made it");
         match presence {
-            Presence::Ready => member.be_ready().await,
+            Presence::Ready => {
+                self.wait_for_static_min_isr(&member).await;
+                member.be_ready().await;
+            }
             Presence::Stopping => {
                 warn_of_stop(&member.image(), self.config().node_id);
                 let late = async {

@@ -68,7 +68,7 @@ pub struct Metadata<'a> {
     /// The partition in it.
     pub state: &'a PartitionState,
     /// Its topic's `min.insync.replicas` in it.
-    pub min_insync_replicas: usize,
+    pub min_insync_replicas: Option<usize>,
     /// And its `unclean.leader.election.enable`.
     pub allows_unclean_election: bool,
 }

@@ -8,10 +8,12 @@ use std::process::{Child, Command, Stdio};
 use corelog::security::stores::{Stores, read_text};
 use corelog::security::tls;
 use engine::link::trust::NODE_NAME;
+use engine::metadata::configs::broker_configs::ConfigSource;
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use engine::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
 use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
 use engine::protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
+use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use engine::protocol::{ApiKey, ErrorCode};
@@ -196,6 +198,49 @@ fn is_whole(status: &Value) -> bool {
     status["controller"].is_i64()
         && status["unhealthy_partitions"] == Value::Array(Vec::new())
         && status["nodes"].as_array().is_some_and(|all| all.iter().all(is_up))
+}
+
+/// Starts three brokers with `flags`, then stops followers one by one. acks=all must succeed with `min` replicas in
+/// sync and fail with fewer.
+fn check_min_isr(name: u8, flags: &[&str], min: u8, source: ConfigSource) {
+    // Node 0 is the only voter, so the ISR can still shrink after two brokers have stopped.
+    let mut cluster = Cluster::new(name, &[0]);
+    for number in 0..3 {
+        cluster.start(number, flags);
+        cluster.await_ready(number);
+    }
+    cluster.create_topic(&[0, 1, 2]);
+    cluster.produce(0, b"first");
+    let resource = DescribeConfigsResource {
+        resource_type: 2,
+        resource_name: TOPIC.into(),
+        configuration_keys: Some(vec!["min.insync.replicas".into()]),
+    };
+    let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+    let described = cluster.client(0).ask(&request, 4, |response| {
+        let config = &response.results[0].configs[0];
+        (config.value.as_deref().map(str::to_owned), config.config_source)
+    });
+    assert_eq!(described.expect("a response"), (Some(min.to_string()), source.code()));
+    for in_sync in [2, 1] {
+        cluster.kill(in_sync);
+        cluster.await_status(0, "a smaller ISR", |status| {
+            status["unhealthy_partitions"][0]["isr"].as_array().is_some_and(|isr| isr.len() == usize::from(in_sync))
+        });
+        let expected = if in_sync < min { ErrorCode::NotEnoughReplicas.code() } else { 0 };
+        assert_eq!(cluster.client(0).produce(b"next").expect("a response").0, expected, "{in_sync} in sync");
+    }
+}
+
+#[test]
+fn min_isr_defaults_to_two_for_three_replicas() {
+    check_min_isr(30, &[], 2, ConfigSource::Default);
+}
+
+#[test]
+fn a_static_min_isr_overrides_the_default() {
+    check_min_isr(31, &["--set", "min.insync.replicas=3"], 3, ConfigSource::StaticBroker);
+    check_min_isr(32, &["--set", "min.insync.replicas=1"], 1, ConfigSource::StaticBroker);
 }
 
 #[test]

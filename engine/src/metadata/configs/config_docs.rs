@@ -211,7 +211,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("min.compaction.lag.ms", "How old a record must be to be compacted."),
     (
         "min.insync.replicas",
-        "With fewer replicas in sync nothing is committed, and acks=all is refused. A partition with fewer replicas needs all of them.",
+        "The minimum ISR size for committing records and accepting acks=all, capped at the replica count. If not set at any level, it is 2 for partitions with three or more replicas and 1 otherwise. If nodes have different values, the highest applies.",
     ),
     ("node.id", "This broker's id."),
     ("num.partitions", "How many partitions a topic gets that does not say."),
@@ -286,6 +286,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "share.coordinator.snapshot.update.records.per.snapshot",
         "How many changes of a share partition's state are recorded between two whole states.",
     ),
+    ("share.coordinator.state.topic.min.isr", "How many replicas of share groups' state must be in sync."),
     (
         "share.coordinator.state.topic.num.partitions",
         "How many partitions the topic of share groups' state is made with.",
@@ -340,6 +341,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "transaction.partition.verification.enable",
         "Whether a batch of a transaction is appended only when its partition is known to be part of it.",
     ),
+    ("transaction.state.log.min.isr", "How many replicas of the topic of transactions must be in sync."),
     ("transaction.state.log.num.partitions", "How many partitions the topic of transactions is made with."),
     (
         "transaction.state.log.replication.factor",
@@ -439,7 +441,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("share.coordinator.append.linger.ms", "How long a share coordinator collects records before it appends them."),
     ("share.coordinator.load.buffer.size", "How much of the topic of share groups' state is read at a time."),
     ("share.coordinator.state.topic.compression.codec", "The codec of the topic of share groups' state."),
-    ("share.coordinator.state.topic.min.isr", "How many replicas of share groups' state must be in sync."),
     ("share.coordinator.threads", "Threads of the share coordinator."),
     ("share.coordinator.write.timeout.ms", "How long a share coordinator's write may wait for its replicas."),
     (
@@ -469,7 +470,6 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
         "How often transactional ids are looked through for those that nobody uses.",
     ),
     ("transaction.state.log.load.buffer.size", "How much of the topic of transactions is read at a time."),
-    ("transaction.state.log.min.isr", "How many replicas of the topic of transactions must be in sync."),
     ("transaction.two.phase.commit.enable", "Whether transactions may be prepared by a coordinator outside."),
 ];
 

@@ -184,10 +184,10 @@ fn a_new_cluster_has_kafkas_own_defaults() {
             let mut client = Client::connect(&io, address, "c").await;
             client.ask(&topic("t", 1), 7).await;
             let name = "min.insync.replicas";
-            for (kind, resource, levels) in [(2, "t", &[3, 5][..]), (4, "1", &[3, 5][..]), (4, "", &[3][..])] {
+            for (kind, resource, levels) in [(2, "t", [5]), (4, "1", [5])] {
                 let shown = client.ask(&described(kind, resource, &[name]), 4).await;
                 let shown = &shown.results[0].configs[0];
-                assert_eq!((shown.value.as_deref(), shown.config_source), (Some("1"), 3));
+                assert_eq!((shown.value.as_deref(), shown.config_source), (Some("1"), 5));
                 let sources: Vec<_> = shown.synonyms.iter().map(|synonym| synonym.source).collect();
                 assert_eq!(sources, levels, "of {resource:?}");
             }
@@ -195,8 +195,8 @@ fn a_new_cluster_has_kafkas_own_defaults() {
             let why = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
             let refused = &refused.responses[0];
             assert_eq!((refused.error_code, refused.error_message.as_deref()), (E::InvalidConfig.code(), Some(why)));
-            let refused = client.ask(&altered(4, "", name, "2", false), 1).await;
-            assert_eq!(refused.responses[0].error_code, E::InvalidConfig.code());
+            let cluster_level = client.ask(&described(4, "", &[name]), 4).await;
+            assert!(cluster_level.results[0].configs.is_empty());
         });
         bench.lose_power();
     }

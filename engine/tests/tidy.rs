@@ -256,11 +256,11 @@ fn no_modules_of_the_server_form_a_circle() {
 /// and the log is written, on threads beside the cores.
 /// The client of `corelog cluster` is a process of its own, and no part of a broker.
 const BESIDE_IO: [&str; 5] = [
-    "server/src/operate/admin.rs",
+    "server/src/admin/mod.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
     "server/src/logging.rs",
-    "server/src/metrics.rs",
+    "server/src/http/mod.rs",
 ];
 
 #[test]

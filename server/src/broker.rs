@@ -28,10 +28,10 @@ use engine::protocol::MAX_ELEMENTS;
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
-use crate::authorizer::{Authorizer, Decisions};
 use crate::limits;
 use crate::quota::{Accounts, QuotaManager};
 use crate::security::audit::Audit;
+use crate::security::authorizer::{Authorizer, Decisions};
 use crate::security::lobby::Lobby;
 use crate::security::node::Security;
 use crate::unpacking::Half;

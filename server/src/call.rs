@@ -100,7 +100,7 @@ pub struct Call {
     pub client: Rc<Client>,
     /// What keeps account of its use.
     pub quotas: Rc<QuotaManager>,
-    /// See [`crate::changes::catch_up`].
+    /// See [`crate::security::changes::catch_up`].
     pub has_stale_acls: Cell<bool>,
     /// How long the client shall be silent for what it used.
     throttle: Cell<Duration>,

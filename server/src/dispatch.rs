@@ -19,9 +19,10 @@ use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp, memory_of, reserve_now};
 use crate::handlers::{self, produce};
+use crate::limits;
 use crate::memory::{until_written, wait_for_memory, with_memory};
+use crate::security::changes;
 use crate::unpacking::Part;
-use crate::{changes, limits};
 
 /// A request that has started.
 pub enum Pending {

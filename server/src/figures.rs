@@ -1,4 +1,4 @@
-//! What a core of the broker counts of its requests for those who watch it; [`crate::metrics`] shows it.
+//! What a core of the broker counts of its requests for those who watch it; [`crate::http`] shows it.
 //!
 //! The hot files call one function here for each event. None of it decides anything.
 

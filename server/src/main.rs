@@ -12,12 +12,12 @@ use std::time::Duration;
 use clap::Parser;
 use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, Shared};
-use corelog::config::{Cli, Command, Settings, bearable_memory, check_address_space, check_descriptors};
+use corelog::cli::{self, Cli, Command};
+use corelog::config::{self, Settings, bearable_memory, check_address_space, check_descriptors};
 use corelog::cores::CorePlan;
 use corelog::security::audit::{Audit, Who};
-use corelog::security::certificates;
 use corelog::security::node::Security;
-use corelog::{logging, look, metrics, operate, run};
+use corelog::{http, logging, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
@@ -43,10 +43,10 @@ fn main() -> ExitCode {
     let serve = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
-        Some(Command::Log(look)) => return status(look::run(look)),
-        Some(Command::Cluster(command)) => return status(operate::cluster(command).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Cert(wanted)) => return status(certificates::make(&wanted).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Metadata(command)) => return status(operate::metadata(command).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Log(look)) => return status(cli::log::run(look)),
+        Some(Command::Cluster(command)) => return status(cli::cluster::cluster(command).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Cert(wanted)) => return status(cli::cert::make(&wanted).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Metadata(command)) => return status(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS)),
     };
     let outcome = logging::start().and_then(|()| serve.read()).and_then(|settings| run(&settings));
     logging::finish(outcome.as_ref().err().map(|why| sentence(why)).as_deref());
@@ -66,8 +66,8 @@ fn run(settings: &Settings) -> Result<(), String> {
     plan.shards.retain(|_| settings.is_broker);
     let config = broker_config(settings, &plan)?;
     allocator::bound(config.node.memory_bytes);
-    if let Some(listener) = metrics::listen(settings.metrics)? {
-        metrics::serve(listener, config.clone(), &plan)
+    if let Some(listener) = http::listen(settings.metrics)? {
+        http::serve(listener, config.clone(), &plan)
             .map_err(|error| format!("There is no thread for metrics: {error}."))?;
     }
     let mailboxes = node_mailboxes(&config.node).into_iter().map(Some).collect();
@@ -164,7 +164,7 @@ impl Node {
             });
             let shown = shown.collect::<Vec<_>>().join(" and ");
             let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {shown}") };
-            let data_dirs = look::shown(&self.config.node.data_dirs);
+            let data_dirs = config::shown(&self.config.node.data_dirs);
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
         };
         end(run::run_core(io, mailbox, self.config.clone(), ready).await);

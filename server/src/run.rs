@@ -16,7 +16,8 @@ use futures_lite::future;
 
 use crate::broker::{Broker, BrokerConfig, Shared};
 use crate::connection::{self, Connections};
-use crate::{handlers, limits, listener, renewal};
+use crate::security::reload;
+use crate::{handlers, limits, listener};
 
 /// Why a node does not run, in a sentence that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +129,7 @@ async fn serve(
     }
     let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.local_address()).collect();
     let serve = async {
-        renewal::start(&broker).await.map_err(Failure::Listen)?;
+        reload::start(&broker).await.map_err(Failure::Listen)?;
         if config.node.is_broker() {
             register(&broker, &addresses).await?;
         }

@@ -22,12 +22,12 @@ use engine::node::Accepted;
 use engine::protocol::frame::FrameError;
 use futures_lite::future;
 
-use crate::authentication::{self, Authenticator};
 use crate::broker::{Broker, connection_bytes};
 use crate::call::{Answer, Call, HangUp, Overlap, copy_out, reserve_now};
 use crate::client::{Client, Presence};
 use crate::dispatch::{self, Pending};
 use crate::memory::with_memory;
+use crate::security::authentication::{self, Authenticator};
 use crate::{handlers, limits, listener};
 use reader::{Body, Reader};
 pub use room::{janitor, make_room};

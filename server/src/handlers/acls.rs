@@ -19,11 +19,11 @@ use engine::protocol::messages::describe_acls::{
 use engine::protocol::{ErrorCode, Refusal, Str};
 
 use super::outcome;
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::changes;
 
 /// The code that stands for all of a set.
 const ANY: i8 = 1;

@@ -26,11 +26,11 @@ use engine::protocol::messages::update_features::{
 use engine::protocol::{ErrorCode, Refusal, Str};
 
 use super::{in_time, outcome};
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::changes;
 
 /// One more than a topic's name may have.
 const MOST_NAME_BYTES: usize = 250;

@@ -21,13 +21,13 @@ use engine::protocol::messages::{alter_configs, incremental_alter_configs};
 use engine::protocol::{ErrorCode, Refusal, Shared, Str};
 
 use super::{outcome, turn_to_tell, turn_to_tell_alone};
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
 use crate::security::node::{is_of_security, is_of_stores};
 use crate::security::tls::Tls;
-use crate::{changes, renewal};
+use crate::security::{changes, reload};
 
 /// `AlterConfigOp.OpType` of a change that takes a value back.
 const DELETE: i8 = 1;
@@ -220,7 +220,7 @@ async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> R
     };
     // Also if nothing has changed: the same path again asks for its file to be read again.
     if of_stores {
-        renewal::reload(broker).await;
+        reload::reload(broker).await;
     }
     altered.extend(refused);
     Ok(altered)
@@ -283,7 +283,7 @@ fn of_brokers(asked: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Sett
 
 /// Gives whether this broker's stores are concerned.
 async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting<'_>]) -> Result<bool, String> {
-    let (security, mut configs) = (&broker.config.security, renewal::configs_in_force(broker));
+    let (security, mut configs) = (&broker.config.security, reload::configs_in_force(broker));
     let is_of = |name: &str, tls: &Tls| name.starts_with(&prefix_of(tls.listener()));
     let acts = |name: &str| is_of_stores(name) && security.all_tls().any(|tls| is_of(name, tls));
     if let Some((name, _)) =

@@ -14,10 +14,10 @@ use engine::protocol::messages::consumer_group_heartbeat::{
 use engine::protocol::{ErrorCode, IntoStatic, Shared};
 
 use super::groups::{ask_for, client, describe_each_group, refused};
-use crate::access::{allows, authorize, authorized_operations, visible_topics};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::{allows, authorize, authorized_operations, visible_topics};
+use crate::security::authorizer::{Operation, Resource};
 
 /// Up to this version a member may leave it to the broker to choose its id.
 const CHOOSES_MEMBER_ID: i16 = 0;

@@ -11,10 +11,10 @@ use engine::node;
 use engine::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::{ErrorCode, Str};
 
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
 
 /// From this version on a request names several keys.
 const BATCHED: i16 = 4;

@@ -31,12 +31,12 @@ use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, Reply
 
 use super::records::RecordsRoom;
 use super::route::{self, Fan, Group, Leaders};
-use crate::access::{authorize, authorize_again, may_have_changed};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 use crate::quota::Kind;
+use crate::security::access::{authorize, authorize_again, may_have_changed};
+use crate::security::authorizer::{Operation, Resource};
 
 /// From this version on there are sessions (KIP-227).
 const WITH_SESSIONS: i16 = 7;

@@ -28,11 +28,11 @@ use engine::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{ask_for, refused};
 use super::{route, turn_to_tell};
-use crate::access::{allows, authorize};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// From this OffsetFetch version on a request names several groups.
 const FETCH_GROUPS: i16 = 8;

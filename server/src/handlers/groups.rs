@@ -23,11 +23,11 @@ use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse
 use engine::protocol::{ErrorCode, IntoStatic, Str};
 
 use super::turn_to_tell;
-use crate::access::{allows, authorize, authorized_operations};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{allows, authorize, authorized_operations};
+use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// From this JoinGroup version on an answer may lack a protocol.
 const JOIN_WITHOUT_PROTOCOL: i16 = 7;

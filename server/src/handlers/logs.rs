@@ -25,12 +25,12 @@ use engine::shard::message::{DeleteRecords, DeletedRecords, LogCopy, LogSize, Pa
 
 use super::flush_deadline;
 use super::route::{self, Fan, results};
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
 use crate::limits;
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// From this version on an error of the whole request can be told.
 const TELLS_ERROR: i16 = 3;

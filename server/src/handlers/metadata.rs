@@ -28,11 +28,11 @@ use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 use super::cluster::may;
 use super::topics::Mutations;
 use super::{outcome, route, turn_to_tell};
-use crate::access::{OPERATIONS_NOT_ASKED, allows, authorize, authorized_operations};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{OPERATIONS_NOT_ASKED, allows, authorize, authorized_operations};
+use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// From this version on topics may be named by id.
 const BY_ID: i16 = 12;

@@ -1,6 +1,6 @@
 //! What the broker does for each request, one file for a family of APIs.
 //!
-//! A handler decodes its request, asks whether the client may ([`crate::access`]), asks the shards or the
+//! A handler decodes its request, asks whether the client may ([`crate::security::access`]), asks the shards or the
 //! controller, and answers. It decides what a client may ask and what it is told; it knows neither sockets nor
 //! files.
 

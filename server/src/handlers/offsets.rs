@@ -15,10 +15,10 @@ use engine::shard::message::{EpochEnd, EpochEnded, ListOffset, ListedOffset, Req
 
 use super::route::{self, Fan, results};
 use super::turn_to_tell;
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource};
 
 /// Asks for the record with the greatest timestamp, in place of a time.
 const GREATEST_TIMESTAMP: i64 = -3;

@@ -25,12 +25,12 @@ use engine::shard::message::{PartitionId, Produce, ProducePart, Produced, Reply,
 use super::flush_deadline;
 use super::route::{self, Fan, Leaders};
 use super::verification::{self, Wanted};
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 use crate::quota::Kind;
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource};
 
 /// The client id under which Kafka's own tools may write internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";

@@ -11,11 +11,11 @@ use engine::protocol::ErrorCode;
 use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
 use super::verification;
-use crate::access::{allows, allows_on_any_topic, authorize};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
+use crate::security::access::{allows, allows_on_any_topic, authorize};
+use crate::security::authorizer::{Operation, Resource};
 
 /// From this version on PRODUCER_FENCED is told apart from INVALID_PRODUCER_EPOCH.
 const TELLS_FENCED: i16 = 4;

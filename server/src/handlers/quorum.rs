@@ -16,10 +16,10 @@ use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 
 use super::cluster::{have_done, may};
 use super::outcome;
-use crate::authorizer::Operation;
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::config::host_and_port;
+use crate::security::authorizer::Operation;
 
 /// The name under which the metadata log is asked for.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";

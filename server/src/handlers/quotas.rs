@@ -15,11 +15,11 @@ use engine::protocol::messages::describe_client_quotas::{
 use engine::protocol::{Refusal, Str};
 
 use super::outcome;
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::changes;
 
 fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))

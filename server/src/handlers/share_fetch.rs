@@ -34,12 +34,12 @@ use engine::sharing::session::{Begun, FINAL_EPOCH, Key, Opening, SessionKey, Sho
 
 use super::records::RecordsRoom;
 use super::route::{self, Fan, Group, Leaders};
-use crate::access::{authorize, authorize_again};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
 use crate::quota::Kind;
+use crate::security::access::{authorize, authorize_again};
+use crate::security::authorizer::{Operation, Resource};
 
 /// The greatest type of an acknowledgement (reject).
 const LAST_KIND: i8 = 3;

@@ -18,11 +18,11 @@ use engine::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatReque
 use engine::protocol::{ErrorCode, IntoStatic, Str};
 
 use super::groups::{client, describe_each_group};
-use crate::access::{allows, authorize, authorized_operations};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 use crate::limits;
+use crate::security::access::{allows, authorize, authorized_operations};
+use crate::security::authorizer::{Operation, Resource};
 
 /// Whether the client may be a member of that share group.
 pub(super) fn admit(broker: &Broker, call: &Call, group: &str) -> Result<(), ErrorCode> {

@@ -30,11 +30,11 @@ use engine::protocol::messages::describe_share_group_offsets::{
 use engine::protocol::{ErrorCode, IntoStatic, Str, Uuid};
 
 use super::turn_to_tell;
-use crate::access::{allows, authorize};
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::changes;
 
 /// Kafka's sentences for errors of whole requests.
 fn why(error: ErrorCode) -> &'static str {

@@ -16,10 +16,10 @@ use engine::protocol::messages::{
 };
 use engine::protocol::{ErrorCode, Str, Uuid};
 
-use crate::access::authorize;
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::authorize;
+use crate::security::authorizer::{Operation, Resource, sentence};
 
 /// Topics of a request with their partitions.
 type Asked<T> = Vec<(Uuid, Vec<(i32, T)>)>;

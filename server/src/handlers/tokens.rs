@@ -21,10 +21,10 @@ use engine::protocol::{ErrorCode, Str};
 
 use super::cluster::have_done;
 use super::turn_to_tell;
-use crate::access::{allows, authorize};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource};
 use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};

@@ -23,11 +23,11 @@ use engine::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopi
 use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
 
 use super::{in_time, turn_to_tell};
-use crate::access::{allows, authorize, is_held_by_acls};
-use crate::authorizer::{Operation, Resource, sentence};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{allows, authorize, is_held_by_acls};
+use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::changes;
 
 /// So many are made without waiting for a turn.
 const FEW_TOPICS: usize = 10;

@@ -45,11 +45,11 @@ use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, R
 use super::route::{self, Fan, results};
 use super::verification::{self, Wanted};
 use super::{producer_ids, turn_to_tell};
-use crate::access::{allows, authorize};
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
-use crate::changes;
+use crate::security::access::{allows, authorize};
+use crate::security::authorizer::{Operation, Resource};
+use crate::security::changes;
 
 /// From this AddPartitionsToTxn version on brokers ask, for several transactions.
 const ADD_BATCHED: i16 = 4;

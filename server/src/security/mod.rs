@@ -1,14 +1,21 @@
-//! Who is at the other end: what a node shows, whom it believes, and what it writes down of that.
+//! Authentication, authorization and auditing.
 //!
-//! A [`listener`] has [`tls`], [`sasl`], both or neither, by the configs in its [`scope`]. [`node`] has all of a node's. Nothing here
-//! knows a connection or a request: `authentication.rs` drives it for one, and `access.rs` decides what that one may do.
+//! A [`listener`] uses [`tls`], [`sasl`], both or neither, according to the configs in its [`scope`]. [`node`] holds the
+//! security state of a node, and [`reload`] refreshes its certificates and keys. [`authentication`] establishes the
+//! principal of a connection, [`access`] checks its requests with the [`authorizer`], and [`changes`] records
+//! administrative requests in the [`audit`] log.
 
+pub mod access;
 pub mod audit;
+pub mod authentication;
+pub mod authorizer;
 pub mod certificates;
+pub mod changes;
 pub mod listener;
 pub mod lobby;
 pub mod node;
 pub mod principal;
+pub mod reload;
 pub mod sasl;
 pub mod scope;
 pub mod stores;

@@ -8,7 +8,7 @@
 //!
 //! [`METRICS_PATIENCE`]: crate::limits::METRICS_PATIENCE
 
-mod exposition;
+mod metrics;
 mod process;
 
 use std::io::{self, Read, Write};
@@ -158,7 +158,7 @@ impl Watch {
             false => ("503 Service Unavailable", PLAIN, format!("{no}\n")),
         };
         match path {
-            "/metrics" => ("200 OK", exposition::CONTENT_TYPE, self.metrics()),
+            "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
             "/ready" => {
                 says(is_ready(&self.config.shared), if self.shards > 0 { "not taking produce" } else { "no quorum" })
             }
@@ -168,13 +168,13 @@ impl Watch {
     }
 
     fn metrics(&self) -> String {
-        let node = exposition::Node {
+        let node = metrics::Node {
             is_ready: is_ready(&self.config.shared),
             memory_limit_bytes: self.config.node.memory_bytes,
             shards: self.config.node.shards,
             now: uring::now(),
         };
-        exposition::render(&cores(&self.config.shared), &node, &self.process.figures())
+        metrics::render(&cores(&self.config.shared), &node, &self.process.figures())
     }
 }
 

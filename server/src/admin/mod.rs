@@ -1,5 +1,7 @@
 //! A client of Kafka's admin APIs that waits for each answer. Every error is a sentence.
 
+pub(crate) mod credentials;
+
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -17,7 +19,7 @@ use engine::protocol::{Decoder, ErrorCode, Message, Request, ResponseHeader, Uui
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
-use super::credentials::{Credentials, Password};
+use self::credentials::{Credentials, Password};
 use crate::config::host_and_port;
 use crate::handlers::quorum::METADATA_TOPIC;
 use crate::security::sasl::Mechanism;
@@ -31,7 +33,7 @@ const LARGEST_ANSWER: usize = 1 << 30;
 const SILENT_MS: i64 = 2_000;
 
 /// A connection to one broker.
-pub(super) struct Admin {
+pub(crate) struct Admin {
     address: String,
     stream: Box<dyn Duplex>,
 }
@@ -40,7 +42,7 @@ trait Duplex: Read + Write {}
 impl<T: Read + Write> Duplex for T {}
 
 /// The quorum, as the active controller sees it.
-pub(super) struct Quorum {
+pub(crate) struct Quorum {
     pub leader: i32,
     pub term: i32,
     /// One past the last committed offset.
@@ -49,7 +51,7 @@ pub(super) struct Quorum {
 }
 
 /// A disk that votes, or follows the metadata.
-pub(super) struct QuorumNode {
+pub(crate) struct QuorumNode {
     pub id: i32,
     pub directory_id: Uuid,
     pub is_voter: bool,
@@ -61,12 +63,12 @@ pub(super) struct QuorumNode {
 }
 
 impl Quorum {
-    pub(super) fn voter(&self, id: i32) -> Option<&QuorumNode> {
+    pub(crate) fn voter(&self, id: i32) -> Option<&QuorumNode> {
         self.nodes.iter().find(|node| node.id == id && node.is_voter)
     }
 
     /// The disk without a vote that a node runs with. Those that it had before may still be named.
-    pub(super) fn observer(&self, id: i32) -> Option<&QuorumNode> {
+    pub(crate) fn observer(&self, id: i32) -> Option<&QuorumNode> {
         self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_heard)
     }
 
@@ -96,7 +98,7 @@ impl Quorum {
 
 impl Admin {
     /// To the first of these that takes a connection.
-    pub(super) fn connect(addresses: &[String], credentials: &Credentials) -> Result<Admin, String> {
+    pub(crate) fn connect(addresses: &[String], credentials: &Credentials) -> Result<Admin, String> {
         let mut failures = Vec::new();
         for address in addresses {
             match open(address, credentials) {
@@ -132,7 +134,7 @@ impl Admin {
     }
 
     /// Gives what `read` makes of the answer.
-    pub(super) fn ask<'a, R: Request<'a>, T>(
+    pub(crate) fn ask<'a, R: Request<'a>, T>(
         &mut self,
         request: &R,
         version: i16,
@@ -166,14 +168,14 @@ impl Admin {
         }
     }
 
-    pub(super) fn quorum(&mut self) -> Result<Quorum, String> {
+    pub(crate) fn quorum(&mut self) -> Result<Quorum, String> {
         let partitions = vec![RequestPartitionData { partition_index: 0 }];
         let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
         self.ask(&DescribeQuorumRequest { topics }, 2, |response| Quorum::of(&response))
     }
 
     /// Without an address the controller takes that of the node's broker.
-    pub(super) fn add_voter(&mut self, node: &QuorumNode, address: Option<&str>) -> Result<(), String> {
+    pub(crate) fn add_voter(&mut self, node: &QuorumNode, address: Option<&str>) -> Result<(), String> {
         let parse = |address| host_and_port(address).ok_or(format!("{address} is not HOST:PORT."));
         let listener = |(host, port): (String, u16)| Listener { name: "CONTROLLER".into(), host: host.into(), port };
         let request = AddRaftVoterRequest {
@@ -186,7 +188,7 @@ impl Admin {
         self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
     }
 
-    pub(super) fn remove_voter(&mut self, node: &QuorumNode) -> Result<(), String> {
+    pub(crate) fn remove_voter(&mut self, node: &QuorumNode) -> Result<(), String> {
         let request =
             RemoveRaftVoterRequest { cluster_id: None, voter_id: node.id, voter_directory_id: node.directory_id };
         self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
@@ -205,7 +207,7 @@ fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>>
     Ok(Box::new(StreamOwned::new(ClientConnection::new(config.clone(), name).map_err(io::Error::other)?, stream)))
 }
 
-pub(super) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {
+pub(crate) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {
     let name =
         || format!("The broker answers {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
     if code == 0 { Ok(()) } else { Err(message.filter(|message| !message.is_empty()).map_or_else(name, str::to_owned)) }

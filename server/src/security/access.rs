@@ -7,10 +7,10 @@ use engine::metadata::image::MetadataImage;
 use engine::protocol::ErrorCode;
 use serde_json::json;
 
-use crate::authorizer::{Operation, Resource};
 use crate::broker::Broker;
 use crate::call::Call;
 use crate::security::audit::{Event, short};
+use crate::security::authorizer::{Operation, Resource};
 
 /// The operations were not asked for.
 pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;

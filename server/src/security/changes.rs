@@ -11,11 +11,11 @@ use engine::metadata::configs::broker_configs;
 use engine::protocol::{ErrorCode, Refusal};
 use serde_json::{Value, json};
 
-use crate::access::is_held_by_acls;
 use crate::apis::Api;
 use crate::broker::Broker;
 use crate::call::Call;
 use crate::limits::{AUDIT_LINES_OF_REQUEST, AUDIT_REFUSED_ITEMS};
+use crate::security::access::is_held_by_acls;
 use crate::security::audit::{Event, listed};
 
 /// Has this core know all ACLs that were committed when the call came, or notes that it does not. The controller asks no ACLs: by those

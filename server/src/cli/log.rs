@@ -15,10 +15,7 @@ use engine::io::Io;
 use engine::io::uring::{self, CoreSpec};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-/// Directories as Kafka lists them.
-pub fn shown(dirs: &[PathBuf]) -> String {
-    dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(",")
-}
+use crate::config::shown;
 
 /// What to look at.
 #[derive(Debug, Subcommand)]

@@ -14,12 +14,12 @@ use crate::security::tls;
 
 /// By default there are none.
 #[derive(Default)]
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     pub tls: Option<Arc<ClientConfig>>,
     pub sasl: Option<Password>,
 }
 
-pub(super) struct Password {
+pub(crate) struct Password {
     /// PLAIN or SCRAM.
     pub mechanism: Mechanism,
     pub user: String,
@@ -28,7 +28,7 @@ pub(super) struct Password {
 }
 
 impl Credentials {
-    pub(super) fn read(path: &Path) -> Result<Credentials, String> {
+    pub(crate) fn read(path: &Path) -> Result<Credentials, String> {
         let configs = properties::parse(&read_file(path)?)?;
         let (scope, of_file) = (Scope::of_all(&configs), |why| format!("{} is of no use: {why}", path.display()));
         let protocol = scope.text("security.protocol").map_or(Some(Protocol::Plaintext), Protocol::named);

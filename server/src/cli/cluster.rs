@@ -1,11 +1,7 @@
 //! `corelog cluster` and `corelog metadata`: what an operator asks of a cluster.
 //!
-//! A cluster that runs is asked by Kafka's admin APIs ([`admin`]), so that Kafka's tools can do the same. One without a quorum is helped
+//! A cluster that runs is asked by Kafka's admin APIs (`crate::admin`), so that Kafka's tools can do the same. One without a quorum is helped
 //! on the disk of a stopped node ([`engine::quorum::rescue`]).
-
-mod admin;
-mod credentials;
-mod status;
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
@@ -15,9 +11,10 @@ use engine::io::Io;
 use engine::node::claim_metadata;
 use engine::quorum::rescue::{self, Survivor};
 
-use crate::look::on_own_core;
-use admin::{Admin, Quorum, QuorumNode};
-use credentials::Credentials;
+use super::connect::Bootstrap;
+use super::status;
+use crate::admin::{Admin, Quorum, QuorumNode};
+use crate::cli::log::on_own_core;
 
 /// What to do with a cluster.
 #[derive(Debug, Subcommand)]
@@ -62,27 +59,6 @@ pub enum OfMetadata {
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
     },
-}
-
-/// Brokers to ask.
-#[derive(Debug, Args)]
-pub struct Bootstrap {
-    /// Brokers of the cluster; the first that answers is asked
-    #[arg(long, short, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
-    bootstrap_server: Vec<String>,
-    /// A Kafka client's properties, for TLS with PEM and for SASL by PLAIN or SCRAM
-    #[arg(long, value_name = "FILE")]
-    command_config: Option<PathBuf>,
-}
-
-impl Bootstrap {
-    fn credentials(&self) -> Result<Credentials, String> {
-        self.command_config.as_deref().map_or(Ok(Credentials::default()), Credentials::read)
-    }
-
-    fn connect(&self) -> Result<Admin, String> {
-        Admin::connect(&self.bootstrap_server, &self.credentials()?)
-    }
 }
 
 /// A node of a cluster that runs.

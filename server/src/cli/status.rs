@@ -10,8 +10,8 @@ use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use serde::Serialize;
 
-use super::Bootstrap;
-use super::admin::{Admin, Quorum, outcome};
+use super::connect::Bootstrap;
+use crate::admin::{Admin, Quorum, outcome};
 
 /// The table names no more partitions than these.
 const MOST_SHOWN: usize = 20;

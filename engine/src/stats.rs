@@ -281,7 +281,7 @@ pub struct ReplicationStats {
 
 impl ReplicationStats {
     /// The figures of that broker. It takes a lock: who counts keeps them for as long as a connection.
-    pub(crate) fn peer(&self, broker: i32) -> Arc<PeerStats> {
+    pub fn peer(&self, broker: i32) -> Arc<PeerStats> {
         self.peers.lock().expect("no holder of the lock panics").entry(broker).or_default().clone()
     }
 

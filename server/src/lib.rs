@@ -41,3 +41,6 @@ pub mod quota;
 pub mod run;
 pub mod security;
 pub mod unpacking;
+
+#[cfg(test)]
+mod docs;

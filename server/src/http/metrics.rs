@@ -1,6 +1,6 @@
 //! Figures as Prometheus' text, version 0.0.4.
 //!
-//! The invariant: each family is told once, with its help and type before its samples; the README's table names them all,
+//! The invariant: each family is told once, with its help and type before its samples; `server/docs/metrics.md` names them all,
 //! and `tests/process` holds that. It decides what a figure is called and nothing else.
 
 use std::collections::BTreeMap;
@@ -43,6 +43,24 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessFig
     text.node(node);
     text.process(process);
     text.out
+}
+
+/// Output with at least one sample of every metric, independent of the machine.
+#[cfg(test)]
+pub(crate) fn example() -> String {
+    let core = Arc::new(CoreStats::default());
+    let api = core.api(ApiKey::Produce.code());
+    [&api.requests, &api.request_bytes, &api.response_bytes].into_iter().for_each(|counter| counter.add(1));
+    core.produce_errors.note(ErrorCode::NotEnoughReplicas.code());
+    core.replication.peer(1);
+    let process = ProcessFigures {
+        cpu_seconds: Some(0.0),
+        resident_bytes: Some(0),
+        open_descriptors: Some(0),
+        most_descriptors: Some(0),
+        threads: Some(0),
+    };
+    render(&[core], &Node { is_ready: true, memory_limit_bytes: 0, shards: 1, now: Instant(0) }, &process)
 }
 
 struct Text<'a> {

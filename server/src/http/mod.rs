@@ -8,7 +8,7 @@
 //!
 //! [`METRICS_PATIENCE`]: crate::limits::METRICS_PATIENCE
 
-mod metrics;
+pub(crate) mod metrics;
 mod process;
 
 use std::io::{self, Read, Write};

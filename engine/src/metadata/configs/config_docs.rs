@@ -1,7 +1,7 @@
 //! What each config is for, in one sentence of ours: DescribeConfigs shows it to who asks for documentation.
 //!
 //! Two tables, sorted by name, hold all configs of all resources between them: those that act here, and those that
-//! are kept and shown and do nothing more, because tools set them. The README lists the latter.
+//! are kept and shown and do nothing more, because tools set them. `server/docs/configuration.md` lists the latter.
 
 use std::borrow::Cow;
 

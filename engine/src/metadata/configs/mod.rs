@@ -7,6 +7,7 @@
 pub mod broker_configs;
 pub mod config_docs;
 pub(crate) mod in_force;
+pub mod reference;
 pub mod resource_configs;
 pub(crate) mod topic_configs;
 

@@ -42,8 +42,8 @@ for BIN in $NEEDED; do
 done
 if [ -n "${BASE:-}${AGED:-}" ]; then
   export BENCH_BIN="$TARGET/release" PYTHONDONTWRITEBYTECODE=1 ROUNDS="${ROUNDS:-8}"
-  exec python3 "$ROOT/scripts/bench_pairs.py" "$@"
+  exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"
 fi
-source "$ROOT/scripts/kafka-libs.sh"
+source "$ROOT/scripts/lib/kafka-libs.sh"
 export KAFKA_LIBS BENCH_BIN="$TARGET/release"
-exec python3 "$ROOT/scripts/bench.py" "$@"
+exec python3 "$ROOT/scripts/bench/bench.py" "$@"

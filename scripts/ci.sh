@@ -37,7 +37,7 @@ deny() {
 }
 # Its build is the largest part of it; one that does not end in time says nothing of the product.
 fuzz() {
-  TARGETS="frame request batch" timeout 1500 scripts/fuzz.sh "${CI_FUZZ_SECONDS:-60}"; local rc=$?
+  TARGETS="frame request batch" timeout 1500 scripts/check/fuzz.sh "${CI_FUZZ_SECONDS:-60}"; local rc=$?
   [ $rc != 124 ] || { echo "=== fuzz: given up after 1500 s"; return 77; }
   return $rc
 }
@@ -48,11 +48,11 @@ step test "$cargo" test --workspace
 step format "$cargo" fmt --all --check
 step build "$cargo" build --release --package corelog
 beside clippy lowest "$cargo" clippy --workspace --all-targets -- -D warnings
-beside models lowest scripts/models.sh quick
+beside models lowest scripts/check/models.sh quick
 if [[ " ${failed[*]} " != *" build "* ]]; then
-  step planted scripts/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"
-  step bad-disk optional scripts/bad-disk.sh
-  step flush-count optional scripts/flush-count.sh
+  step planted scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"
+  step bad-disk optional scripts/chaos/bad-disk.sh
+  step flush-count optional scripts/check/flush-count.sh
   step interop timeout 1500 scripts/interop/run.sh
 fi
 ended clippy
@@ -64,8 +64,8 @@ else
 fi
 if [[ " ${failed[*]} " != *" build "* ]] && young "kill-streams and soak"; then
   # Nothing that takes time can fail here.
-  beside soak timeout 900 scripts/soak.sh 0.05
-  step kill-streams timeout 900 env RECORDS=40000 KILLS=3 scripts/kill-streams.sh
+  beside soak timeout 900 scripts/chaos/soak.sh 0.05
+  step kill-streams timeout 900 env RECORDS=40000 KILLS=3 scripts/chaos/kill-streams.sh
   ended soak
 fi
 ended deny

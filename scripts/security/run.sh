@@ -9,10 +9,10 @@
 set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd); TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 [ -n "${BROKER:-}" ] || for BROKER in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BROKER" ] || break; done
-. "$ROOT/scripts/python-client.sh"
+. "$ROOT/scripts/lib/python-client.sh"
 "$PYTHON" -c 'import cryptography' 2>/dev/null || "$VENV/bin/pip" install --quiet --disable-pip-version-check cryptography
-export BROKER PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/faults
+export BROKER PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/chaos/faults
 ulimit -n "$(ulimit -Hn)"
 [ "${1:-}" = --bench ] || exec "$PYTHON" "$HERE/attacks.py" "$@"
-. "$ROOT/scripts/kafka-libs.sh"
+. "$ROOT/scripts/lib/kafka-libs.sh"
 KAFKA_LIBS=$KAFKA_LIBS exec "$PYTHON" "$HERE/bench.py" "${@:2}"

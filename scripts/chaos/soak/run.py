@@ -1,0 +1,362 @@
+"""The body of soak.sh, which see: a broker, its load by the minute, kills, figures and verdicts."""
+
+import argparse
+import json
+import os
+import pathlib
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+import stats
+from stats import Row, Sample
+
+HERE = pathlib.Path(__file__).resolve().parent
+MEMORY_MIB = 512
+# Hot are the bulk and the small topic, the judged one, the ledger, the table and the ring, a short-lived one, and a
+# partition of each coordinator's topic for each group and writer.
+BULK_PARTITIONS, SMALL_PARTITIONS = 24, 12
+HOT = BULK_PARTITIONS + SMALL_PARTITIONS + 8 + 4 + 5 + 4 + 4
+# Of a minute: when bulk is written, when small records are, and when both are read back, in shares of it.
+BULK_SHARE, SMALL_SHARE, READ_AT = 0.33, 0.17, 0.6
+BULK_MB_PER_S, SMALL_PER_S = 76, 4000
+
+
+class Broker:
+    """The broker's process, life after life on the same data."""
+
+    def __init__(self, binary, work):
+        self.binary, self.data, self.log = binary, work / "data", work / "broker.log"
+        self.port, self.metrics_port = free_port(), free_port()
+        options = subprocess.run([binary, "serve", "--help"], capture_output=True, text=True).stdout
+        self.serves_metrics = "--metrics" in options
+        self.process, self.peak_mib, self.lives, self.slowest_start = None, 0.0, 0, 0.0
+        # Set while it takes connections.
+        self.up = threading.Event()
+
+    def start(self):
+        command = [self.binary, "serve", "--data-dir", self.data, "--listen", f"127.0.0.1:{self.port}"]
+        command += ["--memory", f"{MEMORY_MIB}MiB", "--set", "group.initial.rebalance.delay.ms=100"]
+        # A producer that still knows a deleted topic asks for it, and would make it anew with one partition.
+        command += ["--set", "auto.create.topics.enable=false"]
+        command += ["--set", "log.retention.check.interval.ms=10000", "--set", "log.cleaner.backoff.ms=5000"]
+        command += ["--metrics", f"127.0.0.1:{self.metrics_port}"] if self.serves_metrics else []
+        began = time.monotonic()
+        with open(self.log, "ab") as log:
+            self.process = subprocess.Popen([str(word) for word in command], stdout=log, stderr=log)
+        while not answers(self.port):
+            if self.process.poll() is not None or time.monotonic() - began > 60:
+                raise Ended(f"the broker does not start: {self.last_words()}")
+            time.sleep(0.02)
+        self.lives += 1
+        self.up.set()
+        self.slowest_start = max(self.slowest_start, time.monotonic() - began)
+
+    def watch(self):
+        """Notes the most memory of this life."""
+        if self.process.poll() is not None:
+            raise Ended(f"the broker ended by itself, status {self.process.returncode}: {self.last_words()}")
+        self.peak_mib = max(self.peak_mib, stats.status(self.process.pid, "VmHWM"))
+
+    def sample(self, at):
+        return Sample(self.process.pid, self.metrics_port if self.serves_metrics else None, at)
+
+    def kill(self):
+        self.watch()
+        self.up.clear()
+        self.process.kill()
+        self.process.wait()
+
+    def stop(self):
+        self.process.terminate()
+        try:
+            return self.process.wait(120)
+        except subprocess.TimeoutExpired:
+            return None
+
+    def last_words(self):
+        return " ".join(self.log.read_text(errors="replace").split("\n")[-4:])[-500:]
+
+    def disk_gb(self):
+        total = 0
+        for root, _, names in os.walk(self.data):
+            for name in names:
+                try:
+                    total += os.lstat(os.path.join(root, name)).st_blocks * 512
+                except FileNotFoundError:
+                    pass
+        return total / 1e9
+
+
+class Ended(Exception):
+    """The run cannot go on."""
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def answers(port):
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class Bulk:
+    """Loadgen's part of the load, minute by minute: a burst of large batches, one of small records, both read back, and
+    the topics of the minute before deleted. Loadgen verifies what it is answered and reads; what it finds goes to the log."""
+
+    def __init__(self, broker, clients, loadgen, work, minute_s):
+        self.broker, self.clients, self.loadgen, self.work, self.minute_s = broker, clients, loadgen, work, minute_s
+        self.old, self.running, self.not_kept_up = [], None, 0
+        self.thread = threading.Thread(target=self.clients.guarded, args=(self.run,), daemon=True)
+
+    def run(self):
+        minute = 0
+        while not self.clients.stop.is_set():
+            began = time.monotonic()
+            self.minute(minute, began)
+            minute += 1
+            self.clients.stop.wait(max(0, began + self.minute_s - time.monotonic()))
+
+    def minute(self, number, began):
+        bulk, small = f"bulk-{number}", f"small-{number}"
+        rate = BULK_MB_PER_S * 1e6 / 1024
+        large = f"--create {BULK_PARTITIONS} --record-bytes 1024 --batch-bytes 65536 --connections 24 --in-flight 5"
+        large += f" --rate {rate:.0f} --arrival burst --burst 8 --duration {BULK_SHARE * self.minute_s:.1f}"
+        one = f"--create {SMALL_PARTITIONS} --record-bytes 100 --batch-records 1 --connections 60 --in-flight 5 --shared"
+        one += f" --rate {SMALL_PER_S} --arrival poisson --duration {SMALL_SHARE * self.minute_s:.1f}"
+        written = [(bulk, self.write(bulk, large + (" --idempotent" if number % 2 else "")))]
+        written += [(small, self.write(small, one))]
+        self.clients.stop.wait(max(0, began + READ_AT * self.minute_s - time.monotonic()))
+        for topic, acked in written:
+            if acked is not None:
+                self.read(topic, acked)
+        for topic in self.old:
+            self.clients.delete(topic)
+        self.old = [topic for topic, acked in written if acked is not None]
+
+    def write(self, topic, options):
+        """The records that were acknowledged; None if there is no such topic."""
+        if self.clients.stop.is_set():
+            return None
+        report, disturbed = self.call("produce", topic, options)
+        if report is None:
+            return None
+        self.clients.log.topic(topic)
+        for failure in report["failures"]["first"]:
+            if "does not keep up" in failure:
+                self.not_kept_up += 1
+            elif "was acknowledged before" in failure or "is next" in failure:
+                self.clients.log.broken("Order", topic, failure)
+            elif not disturbed:
+                self.clients.log.broken("Stuck", topic, failure)
+        return report["records_with_warmup"]
+
+    def read(self, topic, acked):
+        options = "--until-end --connections 2 --from earliest"
+        for _ in range(5):
+            report, disturbed = self.call("consume", topic, options)
+            if report is not None and not (disturbed and report["failures"]["count"]):
+                break
+        else:
+            return self.clients.log.broken("Stuck", topic, "cannot be read back")
+        for failure in report["failures"]["first"]:
+            kinds = {"records are missing": "Lost", "duplicate": "Duplicate", "corrupt": "Corrupt", "CRC": "Corrupt"}
+            kind = next((kind for said, kind in kinds.items() if said in failure), "Stuck")
+            self.clients.log.broken(kind, topic, failure)
+        read = report["records_with_warmup"]
+        if read < acked and not self.clients.stop.is_set():
+            self.clients.log.broken("Lost", topic, f"has {read} records of {acked} that were acknowledged")
+
+    def call(self, command, topic, options):
+        """Runs loadgen; its report, if it has one, and whether the broker was killed meanwhile."""
+        while not self.broker.up.wait(0.1) and not self.clients.stop.is_set():
+            pass
+        life, path = self.broker.lives, self.work / "loadgen.json"
+        path.unlink(missing_ok=True)
+        words = [self.loadgen, command, "--bootstrap", f"127.0.0.1:{self.broker.port}", "--topic", topic, "--quiet"]
+        words += ["--json", path, *options.split()]
+        self.running = subprocess.Popen(
+            [str(word) for word in words], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        )
+        said = self.running.communicate()[1]
+        disturbed = self.broker.lives != life or not self.broker.up.is_set()
+        if path.exists() and path.stat().st_size:
+            return json.loads(path.read_text()), disturbed
+        if not disturbed and not self.clients.stop.is_set():
+            self.clients.log.broken("Stuck", topic, said.strip()[:300])
+        return None, disturbed
+
+    def end(self):
+        """What runs is ended early, and counts as far as it went."""
+        if self.running is not None and self.running.poll() is None:
+            self.running.terminate()
+        self.thread.join(120)
+
+
+class Soak:
+    def __init__(self, options):
+        self.seconds, self.options = options.hours * 3600, options
+        # A figure is taken by the minute; short runs have shorter ones.
+        self.minute_s = min(60.0, max(10.0, self.seconds / 12))
+        self.work = pathlib.Path(options.work or tempfile.mkdtemp(prefix="corelog-soak-"))
+        self.chance = random.Random(options.seed)
+        self.broker = Broker(options.broker, self.work)
+        self.rows, self.kills, self.began = [], [], time.monotonic()
+        self.quiet_s = min(3600.0, self.seconds / 2) if self.seconds < 7200 else 3600.0
+
+    def now(self):
+        return time.monotonic() - self.began
+
+    def run(self):
+        """Whether all is well."""
+        from clients import Clients, Log
+
+        self.work.mkdir(parents=True, exist_ok=True)
+        print(f"{self.options.hours} h, kills from {self.quiet_s / 60:.1f} min on, seed {self.options.seed}, {self.work}")
+        log = Log(self.work / "events")
+        self.broker.start()
+        clients = Clients(self.broker.port, log, self.minute_s / 60, self.options.seed)
+        clients.prepare()
+        bulk = Bulk(self.broker, clients, self.options.loadgen, self.work, self.minute_s)
+        rest_before = stats.held(self.broker.process.pid, self.broker.data)
+        self.began = time.monotonic()
+        clients.start()
+        bulk.thread.start()
+        try:
+            self.watch(clients)
+        finally:
+            clients.stop.set()
+            bulk.end()
+        clients.end()
+        clients.sweep()
+        self.rest(clients)
+        rest_after = stats.held(self.broker.process.pid, self.broker.data)
+        self.broker.watch()
+        status = self.broker.stop()
+        return self.judge(clients, (rest_before, rest_after), status)
+
+    def watch(self, clients):
+        """Samples by the minute, and kills, until the time is up."""
+        print(Row.HEAD, flush=True)
+        before, disturbed = self.broker.sample(self.now()), True
+        next_row, next_kill = self.minute_s, self.next_kill(self.quiet_s)
+        while self.now() < self.seconds:
+            time.sleep(0.5)
+            self.broker.watch()
+            if self.now() >= next_kill:
+                self.kill()
+                disturbed, next_kill = True, self.next_kill(self.now())
+                # What is counted begins anew with each life.
+                before = self.broker.sample(self.now())
+            if self.now() >= next_row and self.now() > before.at:
+                after = self.broker.sample(self.now())
+                self.rows.append(Row(before, after, self.broker.disk_gb(), disturbed))
+                print(self.rows[-1], flush=True)
+                before, disturbed, next_row = after, False, next_row + self.minute_s
+            if clients.failures:
+                raise Ended(f"a client failed: {clients.failures[0]}")
+
+    def next_kill(self, after):
+        """Each five to ten minutes; in a short run once or twice."""
+        return after + self.chance.uniform(0.05, 0.1) * min(6000.0, self.seconds * 2)
+
+    def kill(self):
+        self.kills.append(self.now())
+        self.broker.kill()
+        time.sleep(self.chance.uniform(0, 2))
+        self.broker.start()
+
+    def rest(self, clients):
+        """The topics of the last minutes go; the broker has a moment to give back what they and the clients took."""
+        for topic in [name for name in clients.log.names if name.startswith(("bulk", "small", "temporary"))]:
+            clients.delete(topic)
+        time.sleep(min(10, self.minute_s))
+
+    def judge(self, clients, rest, status):
+        found = stats.verdicts(self.rows, self.seconds, MEMORY_MIB, self.broker.peak_mib, rest, HOT)
+        found.append(("clients run to their end", not clients.failures, "; ".join(clients.failures[:3]) or "they did"))
+        if clients.stuck_groups:
+            text = f"{clients.stuck_groups} were silent for long and were ended: a client's fault, or the broker's"
+            found.append(("groups' members", None if clients.stuck_groups < 3 else False, text))
+        found.append(("the broker stops when asked", status == 0, f"status {status}"))
+        clients.log.file.close()
+        with open(self.work / "events") as events:
+            said = subprocess.run([self.options.judge], stdin=events, capture_output=True, text=True)
+        print((said.stdout + said.stderr).strip())
+        last = (said.stdout.strip().split("\n") or [""])[-1]
+        found.append(("0 lost, 0 duplicated, 0 reordered", said.returncode == 0, last or "no verdict"))
+        print(f"{len(self.kills)} kills, the slowest start {self.broker.slowest_start:.2f} s")
+        for name, holds, text in found:
+            print(f"{'told' if holds is None else 'pass' if holds else 'FAIL'}  {name}: {text}")
+        failed = sum(holds is False for _, holds, _ in found)
+        print(f"soak: {sum(holds is True for _, holds, _ in found)} passed, {failed} failed")
+        return failed == 0
+
+    def clean_up(self, well):
+        if self.broker.process and self.broker.process.poll() is None:
+            self.broker.process.kill()
+            self.broker.process.wait()
+        if well:
+            shutil.rmtree(self.work, ignore_errors=True)
+        else:
+            shutil.rmtree(self.broker.data, ignore_errors=True)
+            print(f"the log of events and the broker's are in {self.work}")
+
+
+def self_test(judge):
+    """The judge and the verdicts must fail for a run with a fault, and for none without."""
+    wrong = stats.self_test()
+    for log in sorted((HERE / "planted").glob("*")):
+        with open(log) as events:
+            said = subprocess.run([judge], stdin=events, capture_output=True, text=True)
+        last = said.stdout.strip().split("\n")[-1]
+        wanted = (log.name == "clean", f"{0 if log.name == 'clean' else 1} {log.name}")
+        counted = log.name == "clean" and last == "0 lost, 0 duplicated, 0 reordered" or wanted[1] in last
+        if said.returncode != (0 if wanted[0] else 1) or not counted:
+            wrong.append(f"{log.name}: status {said.returncode}, {last}{said.stderr}")
+    print("\n".join(wrong) or "self-test passed")
+    return not wrong
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("hours", type=float, nargs="?", default=2)
+    parser.add_argument("--self-test", action="store_true")
+    for name in ("broker", "loadgen", "judge"):
+        parser.add_argument(f"--{name}")
+    parser.add_argument("--work")
+    parser.add_argument("--seed", type=int, default=int(time.time()))
+    options = parser.parse_args()
+    if not self_test(options.judge):
+        return 1
+    if options.self_test:
+        return 0
+    soak, well = Soak(options), False
+    try:
+        well = soak.run()
+    except Ended as why:
+        print(f"FAIL  the run comes to its end: {why}")
+        print("soak: 0 passed, 1 failed")
+    finally:
+        soak.clean_up(well)
+    return 0 if well else 1
+
+
+if __name__ == "__main__":
+    # So that the broker is ended too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    sys.stdout.reconfigure(line_buffering=True)
+    status = main()
+    sys.stdout.flush()
+    # A client that does not end must not hold the process up.
+    os._exit(status)

@@ -1,0 +1,59 @@
+#!/usr/bin/env bash
+# The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
+# A step that cannot run fails. `faults` needs root, and `advisories` needs access to github.com.
+#   scripts/nightly.sh           run all steps
+#   scripts/nightly.sh STEP...   run the named steps
+#   scripts/nightly.sh --list    list the steps
+# Environment (defaults in parentheses):
+#   NODE_SEEDS     seeds per single-node simulation test (1000)
+#   CLUSTER_SEEDS  seeds per cluster simulation test (100)
+#   FUZZ_SECONDS   duration of each fuzz target (600)
+#   SOAK_HOURS     duration of the soak test (2)
+#   CARGO          cargo command (cargo)
+set -uo pipefail
+cd "$(dirname "$0")/.." || exit 1
+source scripts/lib/steps.sh
+export CARGO_INCREMENTAL=0
+
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams log-cleanup soak)
+
+build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
+cargo_deny() {
+  # An optimized build of cargo-deny takes longer than it saves.
+  command -v cargo-deny >/dev/null || "$CARGO" install --locked --quiet --debug cargo-deny
+  "$CARGO" deny check --hide-inclusion-graph "$@"
+}
+# Like `cargo test`, but fails if the filter matches no test.
+cargo_test() {
+  "$CARGO" test --no-fail-fast "$@" | tee "$STEP_DIR/test.log"
+  grep -q '^running [1-9]' "$STEP_DIR/test.log" || { echo "no test matches: $*"; return 1; }
+}
+
+step_deny() { cargo_deny bans licenses sources; }
+step_advisories() { cargo_deny advisories; }
+step_models() { scripts/check/models.sh; }
+step_planted_bugs() { cargo_test --package corelog --package corelog-engine --features corelog/planted planted; }
+step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation -- --skip replicated:: --skip secured::; }
+step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation -- replicated:: secured::; }
+step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
+step_faults() {
+  install_missing mkfs.ext4:e2fsprogs losetup:mount
+  build_release
+  scripts/chaos/faults/run.sh | tee "$STEP_DIR/faults.log"
+  if grep -q '^faults: .* skipped' "$STEP_DIR/faults.log"; then return 77; fi
+}
+step_kill9() { build_release; scripts/chaos/kill9.sh; }
+step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; }
+step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
+step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
+
+case ${1:-} in
+  '') set -- "${ALL_STEPS[@]}" ;;
+  --list) printf '%s\n' "${ALL_STEPS[@]}"; exit ;;
+  -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/nightly.sh; exit ;;
+esac
+for name in "$@"; do
+  [[ " ${ALL_STEPS[*]} " == *" $name "* ]] || { echo "unknown step '$name'; expected one of: ${ALL_STEPS[*]}" >&2; exit 2; }
+done
+run_steps "$@"
+report

@@ -1,38 +1,44 @@
 #!/usr/bin/env bash
-# Compares this repository's broker with Apache Kafka on this machine: same disk, same load generator, same records,
-# turn by turn within one run (A B A B), so that the ratios hold where absolute figures do not.
-#   scripts/bench.sh [WORKLOAD...]     large small100 small latency tail profile engine disk; without any: these
-#     large     1 KB records, 64 KiB batches, 6 partitions, saturated; then each topic is read back from its start
-#     small100  100 B records, 16 KiB batches, 6 partitions, saturated
-#     small     100 B records, one record a request, 64 connections, 96 partitions, saturated
-#     latency   as large, open loop, at half of the rate that Kafka reached in large
-#     tail      as latency at half of that, with a consumer at the end of the log
-#     profile   perf of the broker under large: where the time goes
-#     engine    journal-bench: durable commits below the log
-#     disk      fio: what the disk writes at 128 KiB, if fio is installed
-#   and, if they are named, for logs that have grown old:
-#     restart     100 000 partitions, a tenth of them with data (Kafka: 5 000): from kill -9 until a hundred of them answer
-#     idle        large, a topic more and an ACL more, beside 100 000 idle partitions and beside ten
-#     upkeep      latency at half of what the slower broker takes of large, without retention and compaction and with both at work
-#     compaction  one log with 10 000 000 keys: time, processor time, bytes read and written
-#   BASE=PROGRAM scripts/bench.sh [large small100 small]
-# instead holds this repository's broker against another build of it (A B A B): the median of the rounds' ratios of processor
-# time per GB, and its 90 % interval, which is the k-th smallest and greatest of them. It passes at 1.03, or if the interval
-# contains 1. Each round's topic is deleted, and its files are gone, before the next begins. Needs no Kafka.
-#   AGED=1 scripts/bench.sh [large small100 small]
-# holds a broker that has lived through AGE_SECONDS (120) of mixed load against a fresh one: it does 0.9 of its work for the
-# same processor time. NEW=PROGRAM gives another broker than this repository's for both.
-# Needs Python 3; for Kafka a JDK, and Maven unless KAFKA_LIBS is set. Starts brokers of its own on free ports.
-#   OUT          where results go (bench-results/DATE-CPUS)
-#   DATA         directory on the disk to be measured, for the brokers' data ($TMPDIR/corelog-bench); 40 GB
-#   SECONDS_EACH, WARMUP_EACH, ROUNDS  of each run (5, 2, 2; with BASE or AGED 8 rounds)
-#   KAFKA_LIBS   folder of Kafka 4.1's jars; without it they are fetched once through Maven
-#   GB, KEYS     what restart, upkeep and compaction write (10, 10 000 000)
-#   TRACE=1      upkeep also tells where requests waited, by the kernel's events (perf, tracefs, root)
-#   MEMORY       --memory of the broker (its default; Kafka has 1 GiB of heap, and the page cache beside it)
-#   NICE         nice level of brokers and loadgen alike, such as -15 on a machine with other work (0)
-#   QUIET_WAIT   seconds to wait before each run for others on the machine to be quiet (15)
-#   TRIES        how often a run may be repeated that others disturbed; the least disturbed one counts (3)
+# Compares Corelog with Apache Kafka on this machine, using the same disk, load generator and records. Runs alternate
+# between the brokers, so the ratios stay meaningful on a noisy machine.
+#
+# scripts/bench.sh [WORKLOAD...]
+#   Default workloads:
+#     large        1 KB records, 64 KiB batches, 6 partitions, saturated; then reads each topic from the start
+#     small100     100 B records, 16 KiB batches, 6 partitions, saturated
+#     small        one 100 B record per request, 64 connections, 96 partitions, saturated
+#     latency      `large` in an open loop, at half of Kafka's saturated rate
+#     tail         `latency` at half the rate, with a consumer at the log end
+#     profile      CPU profile (perf) of the broker under `large`
+#     engine       durable commits of the journal alone (journal-bench)
+#     disk         raw write speed of the disk, if fio is installed
+#   Workloads for long-lived logs, run only when named:
+#     restart      time from kill -9 until 100 partitions respond, out of 100,000 (Kafka: 5,000); a tenth hold data
+#     idle         `large`, topic creation and ACL creation with 100,000 idle partitions and with ten
+#     maintenance  latency at half of the slower broker's `large` rate, with and without retention and compaction
+#     compaction   time, CPU and disk I/O to compact one log with 10 million keys
+#
+# BASE=BINARY scripts/bench.sh [large small100 small]
+#   Compares this build with another Corelog build. Passes if the median ratio of CPU time per GB is at most 1.03,
+#   or if its 90% confidence interval contains 1. Each round's files are deleted before the next round.
+# AGED=1 scripts/bench.sh [large small100 small]
+#   Compares a broker that has run AGE_SECONDS (120) of mixed load with a fresh one. Passes if the aged broker
+#   does at least 0.9 times the work per CPU second.
+# Neither mode needs Kafka. In both, NEW=BINARY replaces this repository's build.
+#
+# Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
+#   OUT           results directory (bench-results/DATE-CPUS)
+#   DATA          data directory on the disk under test; needs 40 GB ($TMPDIR/corelog-bench)
+#   SECONDS_EACH  measured seconds per run (5)
+#   WARMUP_EACH   warm-up seconds per run (2)
+#   ROUNDS        runs per broker (2; with BASE or AGED, 8)
+#   KAFKA_LIBS    directory of Kafka 4.1 jars (downloaded once with Maven)
+#   GB, KEYS      data size and key count for restart, maintenance and compaction (10, 10000000)
+#   TRACE=1       `maintenance` also traces disk and scheduler waits; needs perf, tracefs and root
+#   MEMORY        Corelog's --memory (its default); Kafka gets a 1 GiB heap plus the page cache
+#   NICE          nice level of the brokers and loadgen, such as -15 on a busy machine (0)
+#   QUIET_WAIT    maximum seconds to wait for an idle machine before each run (15)
+#   TRIES         maximum attempts of a run that other processes disturb; the least disturbed counts (3)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}

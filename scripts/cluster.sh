@@ -1,19 +1,27 @@
 #!/usr/bin/env bash
-# A cluster on this machine.
-#   scripts/cluster.sh                   three fresh nodes; says where clients find them
-#   scripts/cluster.sh start N [RACKS]   N fresh nodes with the ids 0 to N-1; RACKS has one for each, with commas
-#   stop|kill|pause|resume ID            SIGTERM, SIGKILL (both wait for the end), SIGSTOP, SIGCONT
-#   restart|launch ID                    starts it again on its data; restart waits until it serves
-#   bootstrap | controllers | ids | alive | pid ID | log ID [LINES] | wipe (ends all, and deletes their data)
-#   cut A B | cut A clients | dial A B | heal | netup | netdown   only with CLUSTER_NET; else they end with 77
-# Node ID serves clients on CLUSTER_PORT (24000) + 10 * ID, other nodes on the port after that, its metrics on the next, and then, if it is
-# a controller, clients with bootstrap.controllers.
-#   BROKER           the binary [the release build, which is made]
-#   CLUSTER_DIR      data, logs, pids            CLUSTER_LOGDIRS   data directories of each node [1]
-#   CLUSTER_SET      settings, 'k=v;k=v'         CLUSTER_FLAGS     more flags for each node
-#   CLUSTER_HOST     the name that clients are told [127.0.0.1]
-#   CLUSTER_QUORUM   combined: the first three nodes are controllers too; apart[:K]: K more processes are, with ids from 3000
-#   CLUSTER_NET      a script with net_run, net_up, net_cut, net_clients, net_dial, net_heal and net_down
+# Runs a cluster on this machine. Usage: scripts/cluster.sh [COMMAND]
+#   (no command)             start three new nodes and print their addresses
+#   start N [RACKS]          start N new nodes with ids 0 to N-1; RACKS is a comma-separated list, one per node
+#   stop ID, kill ID         send SIGTERM or SIGKILL and wait for the node to exit
+#   pause ID, resume ID      send SIGSTOP or SIGCONT
+#   launch ID, restart ID    start a stopped node on its data; restart also waits until a broker is ready
+#   bootstrap, controllers   print the addresses for bootstrap.servers or bootstrap.controllers
+#   ids, alive               print the ids of all brokers, or of the running ones
+#   pid ID, log ID [LINES]   print a node's process id, or the end of its log
+#   wipe                     kill all nodes and delete their data
+#   cut A B, cut A clients, dial A B, heal, netup, netdown
+#                            network faults; without CLUSTER_NET, cut, dial and netup exit with status 77
+# Node ID uses four ports, starting at CLUSTER_PORT + 10 * ID: clients, other nodes, metrics, controller clients.
+#   BROKER           broker binary (builds and uses the release build)
+#   CLUSTER_PORT     first port (24000)
+#   CLUSTER_DIR      directory for data, logs and pid files
+#   CLUSTER_LOGDIRS  data directories per node (1)
+#   CLUSTER_SET      broker settings, as 'k=v;k=v'
+#   CLUSTER_FLAGS    extra flags for every node
+#   CLUSTER_HOST     advertised host name (127.0.0.1)
+#   CLUSTER_QUORUM   combined (default): the first three nodes are also controllers
+#                    apart[:K]: K dedicated controllers, with ids from 3000
+#   CLUSTER_NET      script that defines net_run, net_up, net_cut, net_clients, net_dial, net_heal and net_down
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 first_port=${CLUSTER_PORT:-24000}
@@ -37,7 +45,7 @@ alive() {
     local pid
     pid=$(list "$1/pid") && [ -n "$pid" ] && grep -qsaF "$dir/$1/data0" "/proc/$pid/cmdline"
 }
-# Its last thread may hold its files and ports for a moment after it has lost its command line.
+# gone PID SECONDS: waits until all threads exit. The last one can hold files and ports after /proc/PID/cmdline is empty.
 gone() {
     for _ in $(seq $(($2 * 100))); do
         [ "$(find "/proc/$1/task" -mindepth 1 -maxdepth 1 2>/dev/null | wc -l)" -le 1 ] && ! grep -qs '^State:.[^Z]' "/proc/$1/status" && return 0
@@ -55,7 +63,7 @@ wait_for() {
         sleep 0.05
     done
     tail -5 "$dir/$1/log" >&2
-    die "node $1 does not serve"
+    die "node $1 did not become ready"
 }
 
 launch() {
@@ -66,12 +74,12 @@ launch() {
     (net_run "$(slot "$id")" setsid "${command[@]}") </dev/null >>"$dir/$id/log" 2>&1 &
     echo $! > "$dir/$id/pid"
     for _ in $(seq 500); do alive "$id" && return 0; kill -0 $! 2>/dev/null || break; sleep 0.01; done
-    die "node $id has not started: $(tail -1 "$dir/$id/log")"
+    die "node $id failed to start: $(tail -1 "$dir/$id/log")"
 }
 
 start() {
     local count=$1 quorum=${CLUSTER_QUORUM:-combined} racks controllers=() voters=() id number setting command
-    for id in $(list ids); do alive "$id" && die "node $id still runs: wipe first"; done
+    for id in $(list ids); do alive "$id" && die "node $id is still running; run 'scripts/cluster.sh wipe' first"; done
     [ -n "${BROKER:-}" ] || (cd "$root" && cargo build --release --quiet)
     wipe
     mkdir -p "$dir"
@@ -107,7 +115,7 @@ end() {
     pid=$(list "$1/pid")
     kill "-$2" "$pid"
     kill -CONT "$pid" 2>/dev/null || true
-    gone "$pid" "${CLUSTER_STOP_WAIT:-120}" || die "node $1 does not end"
+    gone "$pid" "${CLUSTER_STOP_WAIT:-120}" || die "node $1 did not exit"
 }
 
 wipe() {
@@ -128,7 +136,7 @@ verb=${1:-}
 shift || true
 # shellcheck disable=SC2046
 case $verb in
-    '') start 3; echo "Three nodes serve $(addresses ids 0), with data and logs in $dir. scripts/cluster.sh wipe ends them.";;
+    '') start 3; echo "Three nodes are listening on $(addresses ids 0). Data and logs are in $dir. To stop and delete them: scripts/cluster.sh wipe";;
     start) start "$@";;
     stop) end "$1" TERM;;
     kill) end "$1" KILL;;
@@ -136,8 +144,8 @@ case $verb in
     resume) alive "$1" && kill -CONT "$(list "$1/pid")";;
     launch) launch "$1";;
     restart) launch "$1"; [ "$1" -ge 3000 ] || wait_for "$1";;
-    # What is acknowledged is on stable storage: no start asks how the last process has ended.
-    unclean) ! alive "$1" || die "node $1 runs";;
+    # Nothing to do: acknowledged data is always durable, so startup does not depend on a clean shutdown.
+    unclean) ! alive "$1" || die "node $1 is still running";;
     wipe) wipe;;
     bootstrap) addresses ids 0;;
     controllers) addresses controllers 3;;

@@ -1,4 +1,4 @@
-"""The body of bench.sh, which see: starts the brokers, runs loadgen against them in turn, keeps what it reports."""
+"""Implements bench.sh: starts the brokers, runs loadgen against each in alternation, and saves the reports."""
 
 import contextlib, csv, json, os, platform, shutil, signal, socket, statistics, subprocess, sys, time
 from pathlib import Path
@@ -18,13 +18,13 @@ QUIET_WAIT = float(os.environ.get("QUIET_WAIT", 15))
 DATA = Path(os.environ.get("DATA", Path(os.environ.get("TMPDIR", "/tmp")) / "corelog-bench"))
 OUT = Path(os.environ.get("OUT", ROOT / "bench-results" / f"{time.strftime('%Y-%m-%d')}-{CPUS}cpus"))
 NICE = int(os.environ.get("NICE", 0))
-# A run during which others use more of the machine than this is repeated, up to so many tries.
+# A run is retried, up to TRIES attempts, if other processes use more than this share of the machine.
 DISTURBED = 0.3
 TRIES = int(os.environ.get("TRIES", 3))
 FILES_GONE_SECONDS = 120
 TICKS = os.sysconf("SC_CLK_TCK")
 
-# What loadgen is told to produce.
+# loadgen options for each produce workload.
 PRODUCE = {
     "large": "--create 6 --record-bytes 1024 --batch-bytes 65536 --connections 4 --in-flight 20",
     "small100": "--create 6 --record-bytes 100 --batch-bytes 16384 --connections 4 --in-flight 5",
@@ -40,24 +40,24 @@ def free_port():
         return s.getsockname()[1]
 
 
-def answers(port):
-    """A connection alone says nothing: the kernel may still accept for a process that was killed."""
+def responds(port):
+    """Checks that the broker responds. Connecting is not enough: the kernel may still accept for a killed process."""
     try:
         with contextlib.closing(wire.Client(port)) as client:
-            return client.ask("ApiVersions", 0, {})["ErrorCode"] == wire.NONE
+            return client.request("ApiVersions", 0, {})["ErrorCode"] == wire.NONE
     except (OSError, EOFError):
         return False
 
 
 def prioritise(pid):
-    """Gives a session's group of processes NICE too: where Linux schedules by session, a nice level counts only within."""
+    """Applies NICE to the session too. With autogroup scheduling, a process's nice level counts only within its session."""
     group = Path(f"/proc/{pid}/autogroup")
     if NICE and group.exists():
         group.write_text(str(NICE))
 
 
 class Broker:
-    """A broker's process, in its own directory; topics get `topic_config`, and it Kafka's `settings`."""
+    """A broker process with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
 
     def __init__(self, name, topic_config=None, settings=None):
         self.name, self.topic_config, self.settings, self.process = name, topic_config, settings or {}, None
@@ -72,28 +72,28 @@ class Broker:
         self.launch()
 
     def launch(self):
-        """Starts it on what its directory holds."""
+        """Starts the broker on its existing data."""
         log = open(self.dir / "log", "a")
         self.process = subprocess.Popen(self.words, stdout=log, stderr=log, start_new_session=True)
         prioritise(self.process.pid)
         for _ in range(6000):
             if self.process.poll() is not None:
-                sys.exit(f"{self.name} does not start:\n{(self.dir / 'log').read_text()[-2000:]}")
-            if answers(self.port):
+                sys.exit(f"{self.name} failed to start:\n{(self.dir / 'log').read_text()[-2000:]}")
+            if responds(self.port):
                 return
             time.sleep(0.01)
-        sys.exit(f"{self.name} does not listen within a minute")
+        sys.exit(f"{self.name} is not listening after a minute")
 
     def delete(self, topic):
         """Deletes a topic, and waits until its files are gone."""
         client, end = wire.Client(self.port), time.monotonic() + FILES_GONE_SECONDS
-        client.ask("DeleteTopics", 1, {"TopicNames": [topic], "TimeoutMs": 60_000})
+        client.request("DeleteTopics", 1, {"TopicNames": [topic], "TimeoutMs": 60_000})
         client.close()
         while any(name.startswith(f"{topic}-") or name.endswith("-delete") for name in os.listdir(self.dir / "data")):
             if time.monotonic() > end:
                 sys.exit(f"the files of {topic} are still there after {FILES_GONE_SECONDS} s")
             time.sleep(0.1)
-        # What the filesystem still has to free would slow the other's flushes.
+        # Pending filesystem deletions would slow the other broker's flushes.
         os.sync()
 
     def kill(self):
@@ -110,7 +110,7 @@ class Broker:
                 self.process.wait()
         self.process = None
         shutil.rmtree(self.dir, ignore_errors=True)
-        # What the filesystem still has to free would slow the next workload's flushes.
+        # Pending filesystem deletions would slow the next workload's flushes.
         os.sync()
 
 
@@ -159,15 +159,15 @@ def wait_for_quiet():
 
 
 def loadgen(broker, command, topic, options, tag, quiet=True):
-    """Starts one loadgen; gives its process and the report's path."""
+    """Starts loadgen. Returns the process and the path of its report."""
     path = OUT / "raw" / f"{tag}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
-    # A run that does not begin writes none.
+    # A run that fails to start writes no report, so an old one must not remain.
     path.unlink(missing_ok=True)
     words = [BIN / "loadgen", command, "--bootstrap", f"127.0.0.1:{broker.port}", "--topic", topic, "--quiet",
              "--broker-pid", str(broker.process.pid), "--json", path, *options.split()]
     if command == "produce" and broker.topic_config and "--create" in options and topic not in broker.configured:
-        # With the topic there already loadgen would refuse it.
+        # loadgen rejects --topic-config for an existing topic.
         words += ["--topic-config", broker.topic_config]
         broker.configured.add(topic)
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True), path
@@ -180,7 +180,7 @@ def finish(started):
     if not text:
         sys.exit(f"loadgen's report is empty: {OUT} or {DATA} has no space left; give another OUT or DATA")
     report = json.loads(text)
-    # The file paths of this machine are nobody's business.
+    # Keep local file paths out of published results.
     report["command_line"] = ["loadgen", *[w for w in report.get("command_line", [])[1:] if "/" not in str(w)]]
     report.get("settings", {}).pop("json", None)
     report.get("settings", {}).pop("hgrm", None)
@@ -221,20 +221,20 @@ class Results:
 
 
 def attempt(start):
-    """Runs what `start` starts; the reports, and the share of the machine that others used meanwhile."""
+    """Runs the processes that `start` launches. Returns their reports and the CPU share used by other processes."""
     wait_for_quiet()
     busy, begun = machine_busy(), time.monotonic()
     reports = [finish(started) for started in start()]
     seconds = time.monotonic() - begun
     ours = sum((report.get("own_cpu") or {}).get("seconds") or 0 for report in reports)
     ours += (reports[-1].get("broker_cpu") or {}).get("seconds") or 0
-    # loadgen counts only the measured part; the warm-up is taken to have cost as much for its time.
+    # loadgen reports CPU only for the measured period. Assume the same rate during the warm-up.
     measured_share = max(0.1, min(1.0, (reports[-1].get("seconds") or seconds) / seconds))
     return reports, max(0.0, machine_busy() - busy - ours / measured_share) / seconds / CPUS
 
 
 def measured(results, workload, broker, number, what, start):
-    """One run, or where others disturbed it the least disturbed of a few; `what` names each report."""
+    """Measures one run, or the least disturbed of several attempts. `what` labels the reports."""
     tries = []
     while not tries or (len(tries) < TRIES and tries[-1][1] > DISTURBED):
         tries.append(attempt(start))
@@ -244,7 +244,7 @@ def measured(results, workload, broker, number, what, start):
 
 
 def warm_up(broker, options):
-    """Until the JVM has compiled and memory has been touched; counts for nothing."""
+    """Runs unmeasured load, so that the JVM compiles its hot code and memory is faulted in."""
     finish(loadgen(broker, "produce", "warm", f"{options} --duration 8", "warm"))
     (OUT / "raw" / "warm.json").unlink()
 
@@ -298,7 +298,7 @@ def open_loop(results, workload, contestants, rate, tail):
 
 
 def profile():
-    """perf of the broker under `large`."""
+    """Profiles the broker with perf under the `large` workload."""
     broker = Corelog("corelog")
     broker.start()
     try:
@@ -325,7 +325,7 @@ def engine():
 
 def disk():
     if not shutil.which("fio"):
-        return print("fio is not installed: no disk figures")
+        return print("fio is not installed; skipping the disk benchmark")
     path = DATA / "fio"
     rows = ["write,MB_per_s,p50_us,p99_us"]
     for name, more in [("128 KiB direct, depth 8", ["--bs=128k", "--iodepth=8"]),
@@ -366,11 +366,11 @@ def environment():
 def main():
     import long_lived
     usual = ["large", "small100", "small", "latency", "tail", "profile", "engine", "disk"]
-    known = usual + ["restart", "idle", "upkeep", "compaction"]
+    known = usual + ["restart", "idle", "maintenance", "compaction"]
     wanted = sys.argv[1:] or usual
     unknown = [name for name in wanted if name not in known]
     if unknown:
-        sys.exit(f"there is no workload {unknown[0]}; there are {' '.join(known)}")
+        sys.exit(f"unknown workload {unknown[0]}; expected one of: {' '.join(known)}")
     if NICE:
         os.nice(NICE)  # inherited by the brokers and loadgen alike
         prioritise("self")
@@ -390,7 +390,7 @@ def main():
             open_loop(results, workload, three(), rate / share, workload == "tail")
             results.save()
     for name, body in [("profile", profile), ("engine", engine), ("disk", disk), ("restart", long_lived.restart),
-                       ("idle", lambda: long_lived.idle(results)), ("upkeep", lambda: long_lived.upkeep(results)),
+                       ("idle", lambda: long_lived.idle(results)), ("maintenance", lambda: long_lived.maintenance(results)),
                        ("compaction", long_lived.compaction)]:
         if name in wanted:
             body()
@@ -400,7 +400,7 @@ def main():
 
 
 def saved_rate():
-    """Kafka's rate in an earlier run of `large` into the same directory."""
+    """Returns Kafka's `large` rate from an earlier run in the same results directory."""
     path = OUT / "results.csv"
     rows = list(csv.DictReader(path.open())) if path.exists() else []
     rates = [float(row["records_per_s"]) for row in rows
@@ -409,6 +409,6 @@ def saved_rate():
 
 
 if __name__ == "__main__":
-    # So that the brokers are stopped too.
+    # Exit normally on a signal, so that the brokers are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     main()

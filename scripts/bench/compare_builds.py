@@ -1,4 +1,4 @@
-"""The mode of bench.sh, which see, that holds one build against another, or an aged broker against a fresh one."""
+"""Implements the BASE and AGED modes of bench.sh: compares two builds, or an aged broker with a fresh one."""
 
 import csv, os, shutil, signal, statistics, subprocess, sys, time
 from math import comb
@@ -7,15 +7,15 @@ from pathlib import Path
 import bench
 from bench import DATA, OUT, PRODUCE, ROUNDS, SECONDS, WARMUP
 
-# What the median ratio of processor time per GB may come to, and the least that an aged broker does for the same time.
-MOST_FOR_A_GB, LEAST_AGED = 1.03, 0.9
-# Fewer have no interval of 90 %.
-FEWEST_ROUNDS = 5
+# Pass limits: the maximum median ratio of CPU per GB, and an aged broker's minimum relative work per CPU second.
+MAX_CPU_RATIO, MIN_AGED_EFFICIENCY = 1.03, 0.9
+# A 90% confidence interval needs at least this many rounds.
+MIN_ROUNDS = 5
 AGE_SECONDS = float(os.environ.get("AGE_SECONDS", 120))
 
 
 class Build(bench.Corelog):
-    """A broker of one build, which is given the flags that it knows."""
+    """A broker from a given binary, started only with flags that the binary supports."""
 
     def __init__(self, name, binary):
         super().__init__(name)
@@ -28,7 +28,7 @@ class Build(bench.Corelog):
 
 
 def age(broker):
-    """Idle partitions with two small records each, beside them bursts of large batches, topics made and deleted."""
+    """Ages a broker with idle partitions, bursts of large batches, and topic creation and deletion."""
     run = lambda topic, options, tag: bench.finish(bench.loadgen(broker, "produce", topic, options, tag))
     run("idle", "--create 400 --record-bytes 100 --batch-records 1 --connections 64 --records 800", "aging")
     end, turn = time.monotonic() + AGE_SECONDS, 0
@@ -42,9 +42,9 @@ def age(broker):
 
 
 def rounds(results, workload, contestants, options):
-    """Each round one after the other; what a round wrote is gone before the next begins."""
+    """Runs the rounds. Each round's data is deleted before the next starts."""
     for number in range(1, ROUNDS + 1):
-        # Neither is always the one that follows the other's writes.
+        # Alternate the order, so that neither broker always runs after the other's writes.
         for broker in contestants if number % 2 else reversed(contestants):
             topic, tag = f"{workload}-{number}", f"{workload}-{broker.name}-{number}"
             run = f"{options} --duration {SECONDS} --warmup {WARMUP}"
@@ -58,8 +58,10 @@ def rounds(results, workload, contestants, options):
 
 
 def interval(ratios):
-    """The median and its 90 % interval: the k-th smallest and greatest, with the greatest k for which the median of what
-    the ratios are drawn from lies between them with that probability."""
+    """Returns the median and its 90% confidence interval.
+
+    The limits are the k-th smallest and k-th largest values, for the largest k that still gives 90% confidence.
+    """
     ordered, n = sorted(ratios), len(ratios)
     outside = lambda k: 2 * sum(comb(n, i) for i in range(k)) / 2**n
     k = max((k for k in range(1, n // 2 + 1) if outside(k) <= 0.1), default=1)
@@ -67,40 +69,40 @@ def interval(ratios):
 
 
 def ratios(results, workload, what, column, over, under):
-    """Of the one's figure to the other's, round by round."""
+    """Returns the ratio of a metric between two brokers, for each round."""
     of = lambda name: {row["round"]: row[column] for row in results.rows
                        if (row["workload"], row["what"], row["contestant"]) == (workload, what, name) and row["ok"]}
     upper, lower = of(over), of(under)
     return [upper[number] / lower[number] for number in sorted(upper.keys() & lower.keys()) if lower[number]]
 
 
-def judge(results, workloads, aged):
-    """Prints a verdict for each workload; whether all are good."""
+def evaluate(results, workloads, aged):
+    """Prints a verdict for each workload. Returns True if none failed."""
     lines, good = [["workload", "what", "rounds", "ratio of", "median", "low", "high", "verdict"]], True
     parts = [(workload, what) for workload in workloads
              for what in (["produce", "consume"] if workload == "large" else ["produce"])]
     for workload, what in parts:
         if aged:
-            # What it does for the same processor time.
+            # Work per CPU second.
             found = ratios(results, workload, what, "cpu_s_per_gb", "fresh", "aged")
-            name, holds = "GB per CPU-s, aged to fresh", lambda middle, low, high: middle >= LEAST_AGED
+            name, holds = "GB per CPU-s, aged to fresh", lambda middle, low, high: middle >= MIN_AGED_EFFICIENCY
         else:
             found = ratios(results, workload, what, "cpu_s_per_gb", "new", "base")
             name = "CPU-s per GB, new to base"
-            holds = lambda middle, low, high: middle <= MOST_FOR_A_GB or low <= 1 <= high
+            holds = lambda middle, low, high: middle <= MAX_CPU_RATIO or low <= 1 <= high
         if len(found) < ROUNDS:
             good = False
-            lines.append([workload, what, len(found), name, "", "", "", "FAIL: rounds without a figure"])
+            lines.append([workload, what, len(found), name, "", "", "", "FAIL: rounds without a result"])
             continue
         middle, low, high = interval(found)
-        if len(found) < FEWEST_ROUNDS:
-            verdict = "told: too few rounds"
+        if len(found) < MIN_ROUNDS:
+            verdict = "info: too few rounds"
         else:
             verdict = "pass" if holds(middle, low, high) else "FAIL"
         good &= verdict != "FAIL"
         lines.append([workload, what, len(found), name, *(f"{value:.3f}" for value in (middle, low, high)), verdict])
         speed = ratios(results, workload, what, "mb_per_s", *(("aged", "fresh") if aged else ("new", "base")))
-        lines.append([workload, what, len(speed), "MB/s", *(f"{value:.3f}" for value in interval(speed)), "told"])
+        lines.append([workload, what, len(speed), "MB/s", *(f"{value:.3f}" for value in interval(speed)), "info"])
     with (OUT / ("aged.csv" if aged else "pairs.csv")).open("w", newline="") as file:
         csv.writer(file).writerows(lines)
     for line in lines:
@@ -112,7 +114,7 @@ def main():
     workloads = sys.argv[1:] or list(PRODUCE)
     unknown = [name for name in workloads if name not in PRODUCE]
     if unknown:
-        sys.exit(f"builds are compared in {' '.join(PRODUCE)}, not in {unknown[0]}")
+        sys.exit(f"builds can be compared with the workloads {' '.join(PRODUCE)}, but not {unknown[0]}")
     aged, new = bool(os.environ.get("AGED")), os.environ.get("NEW") or bench.BIN / "corelog"
     if aged:
         contestants = [Build("fresh", new), Build("aged", new)]
@@ -138,10 +140,10 @@ def main():
         for broker in contestants:
             broker.stop()
         shutil.rmtree(DATA, ignore_errors=True)
-    return judge(results, workloads, aged)
+    return evaluate(results, workloads, aged)
 
 
 if __name__ == "__main__":
-    # So that the brokers are stopped too.
+    # Exit normally on a signal, so that the brokers are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     sys.exit(0 if main() else 1)

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# How long clients wait when a node of three dies or stands still; failover/run.py says what is measured, and takes the arguments.
-#   scripts/bench/failover.sh --kills 100 --pauses 30 --out FILE      some 30 minutes
-#   BROKER, CLUSTER_PORT, CLUSTER_FLAGS                         as for cluster.sh
-#   KAFKA_LIBS                                                  Kafka 4.1's jars; else Maven fetches them once. A JDK is needed
+# Measures how long clients wait when one of three nodes is killed or paused. See failover/run.py for the method and
+# arguments. Needs a JDK.
+#   scripts/bench/failover.sh --kills 100 --pauses 30 --out FILE   (about 30 minutes)
+#   BROKER, CLUSTER_PORT, CLUSTER_FLAGS  as in cluster.sh
+#   KAFKA_LIBS                           directory of Kafka 4.1 jars (downloaded once with Maven)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 . "$ROOT/scripts/lib/python-client.sh"

@@ -1,23 +1,23 @@
-"""Where requests wait, by the kernel's own events: for the disk, and for a processor. Needs perf, tracefs and root."""
+"""Measures disk and scheduler waits from kernel trace events. Needs perf, tracefs and root."""
 
 import collections, re, subprocess
 
 EVENTS = ["block:block_rq_issue", "block:block_rq_complete", "sched:sched_switch", "sched:sched_waking"]
-# The letters of a request as the kernel has them; one that is written synchronously is the journal's or a segment's.
+# The kernel's RWBS codes for block requests. Synchronous writes go to the journal or to a segment.
 REQUESTS = {"FF": "flush", "WS": "write", "WSM": "write of an inode", "RS": "read", "DS": "discard"}
 LARGE_KIB = 400
 THREADS = ["shard", "loadgen", "kworker"]
 
 
 def begin(path, after, seconds):
-    """Has the whole machine traced for so many seconds."""
+    """Starts a system-wide trace of the given duration."""
     events = [word for event in EVENTS for word in ("-e", event)]
     return subprocess.Popen(["perf", "record", "-q", "-a", "-D", str(int(after * 1000)), "-o", path, *events,
                              "sleep", str(after + seconds)], stderr=subprocess.DEVNULL)
 
 
 def waits(path):
-    """A row for each kind of request and of thread: how many, p50, p99 and the sum, in ms."""
+    """Returns one row per request type and thread type: count, then p50, p99 and total in ms."""
     text = subprocess.run(["perf", "script", "-i", path, "-F", "cpu,time,event,trace", "--ns"], capture_output=True, text=True).stdout
     took, issued, woken, running = collections.defaultdict(list), {}, {}, {}
     for cpu, seconds, event, rest in re.findall(r"\[(\d+)\]\s+([\d.]+):\s+\w+:(\w+): (.*)", text):
@@ -36,7 +36,7 @@ def waits(path):
             left, comes, pid = re.search(r"prev_comm=(.*?) prev_pid.*next_comm=(.*) next_pid=(\d+)", rest).groups()
             for thread in THREADS:
                 if comes.startswith(thread) and pid in woken:
-                    took[f"{thread} waits for a processor"].append(now - woken.pop(pid))
+                    took[f"{thread} waits for a CPU"].append(now - woken.pop(pid))
                 if left.startswith(thread) and cpu in running:
                     took[f"{thread} runs"].append(now - running[cpu])
             running[cpu] = now

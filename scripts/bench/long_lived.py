@@ -1,4 +1,4 @@
-"""The workloads of bench.sh, which see, for logs that have grown old: restarts, retention and compaction."""
+"""The bench.sh workloads for long-lived logs: restart, idle partitions, retention and compaction."""
 
 import collections, contextlib, csv, os, random, statistics, sys, time
 from pathlib import Path
@@ -13,16 +13,16 @@ GB = float(os.environ.get("GB", 10))
 KEYS = int(os.environ.get("KEYS", 10_000_000))
 PARTITIONS = {"corelog": int(os.environ.get("PARTITIONS", 100_000)),
               "kafka": int(os.environ.get("KAFKA_PARTITIONS", 5_000))}
-# Partitions of a topic.
-OF_TOPIC = 1_000
+# Partitions per topic.
+PARTITIONS_PER_TOPIC = 1_000
 ASKED = 100
-# Both look for what may go, and compact, every second.
-UPKEEP = {"log.retention.check.interval.ms": 1000, "log.cleaner.backoff.ms": 1000, "log.segment.delete.delay.ms": 200}
+# Both brokers check retention and compaction every second.
+MAINTENANCE = {"log.retention.check.interval.ms": 1000, "log.cleaner.backoff.ms": 1000, "log.segment.delete.delay.ms": 200}
 COMPACT = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
-PATIENCE = 1800
-# A cleaner has done when its broker has used no more than so many processor seconds in so many seconds.
+TIMEOUT = 1800
+# Compaction counts as finished when the broker uses at most SETTLED_CPU seconds of CPU in SETTLED seconds.
 SETTLED_CPU, SETTLED = 0.5, 10
-# A run is calm if the hypervisor has kept the processors from it for no more than this part of the time: beyond, p99 is its.
+# Maximum share of CPU steal time in a "calm" run. Above this, p99 mostly measures the hypervisor.
 CALM = 0.01
 TRACE = bool(os.environ.get("TRACE"))
 
@@ -34,14 +34,14 @@ def save(name, rows):
         print("  ".join(str(word).ljust(12) for word in row), flush=True)
 
 
-def with_upkeep():
-    """Both brokers; Kafka would not look at its logs in its first half minute."""
-    return [bench.Corelog("corelog", settings=UPKEEP),
-            bench.Kafka("kafka", settings={**UPKEEP, "log.initial.task.delay.ms": 1000})]
+def with_maintenance():
+    """Returns both brokers, without Kafka's default 30 s delay before the first log cleanup."""
+    return [bench.Corelog("corelog", settings=MAINTENANCE),
+            bench.Kafka("kafka", settings={**MAINTENANCE, "log.initial.task.delay.ms": 1000})]
 
 
 def fill(broker, topic, gb, options, record_bytes=1024):
-    """Writes so much to a topic."""
+    """Writes the given amount of data to a topic."""
     records = int(gb * 1e9 / record_bytes)
     run = f"--record-bytes {record_bytes} --batch-bytes 65536 --connections 4 --in-flight 20 --records {records} {options}"
     report = bench.finish(bench.loadgen(broker, "produce", topic, run, "fill"))
@@ -50,7 +50,7 @@ def fill(broker, topic, gb, options, record_bytes=1024):
 
 
 class Meter:
-    """What a process has used since."""
+    """Measures a process's resource use since this object was created."""
 
     def __init__(self, broker):
         self.process = Path(f"/proc/{broker.process.pid}")
@@ -64,16 +64,16 @@ class Meter:
         return cpu / bench.TICKS, self.field("io", "read_bytes") / 1e9, self.field("io", "write_bytes") / 1e9
 
     def since(self):
-        """Processor seconds, GB read from the disk, GB written to it."""
+        """Returns CPU seconds, GB read from disk and GB written to disk."""
         return [round(now - then, 2) for now, then in zip(self.read(), self.then)]
 
-    def resident(self, most=False):
-        """Its memory in MiB, or the most that it ever had."""
-        return self.field("status", "VmHWM" if most else "VmRSS") >> 10
+    def resident(self, maximum=False):
+        """Returns the current or peak resident memory in MiB."""
+        return self.field("status", "VmHWM" if maximum else "VmRSS") >> 10
 
 
-def answered(port, asked):
-    """Waits until a record is produced to each partition, and the first of each is read."""
+def responded(port, asked):
+    """Waits until each partition has accepted a record and served its first record."""
     client, left = wire.Client(port), list(asked)
     while left:
         topic, partition = left[0]
@@ -86,19 +86,19 @@ def answered(port, asked):
 
 
 def make_many(broker, partitions):
-    """Makes so many partitions; gives their topics, and the KiB that each takes."""
+    """Creates many partitions. Returns their topics and the memory per partition in KiB."""
     client, before = wire.Client(broker.port, timeout=300), Meter(broker).resident()
-    topics = [f"many-{number}" for number in range(partitions // OF_TOPIC)]
+    topics = [f"many-{number}" for number in range(partitions // PARTITIONS_PER_TOPIC)]
     for topic in topics:
-        client.create(topic, OF_TOPIC)
-        # Kafka answers before it has made them.
-        while any(part["ErrorCode"] for part in client.fetch(topic, [(p, 0) for p in range(OF_TOPIC)], wait_ms=0)):
+        client.create(topic, PARTITIONS_PER_TOPIC)
+        # Kafka responds before the partitions exist.
+        while any(part["ErrorCode"] for part in client.fetch(topic, [(p, 0) for p in range(PARTITIONS_PER_TOPIC)], wait_ms=0)):
             time.sleep(0.2)
     return topics, (Meter(broker).resident() - before) * 1024 / partitions
 
 
 def median_ms(change):
-    """Of fifty changes, each answered when it is durable and every core has it."""
+    """Returns the median time of 50 metadata changes. Each completes once it is durable and applied on every core."""
     times = []
     for number in range(50):
         begun = time.monotonic()
@@ -108,15 +108,15 @@ def median_ms(change):
 
 
 def allow(client, topic):
-    """Makes an ACL."""
+    """Creates an ACL."""
     acl = {"ResourceType": 2, "ResourceName": topic, "ResourcePatternType": 3, "Principal": "User:somebody", "Host": "*",
            "Operation": 3, "PermissionType": 3}
-    assert client.ask("CreateAcls", 1, {"Creations": [acl]})["Results"][0]["ErrorCode"] == wire.NONE
+    assert client.request("CreateAcls", 1, {"Creations": [acl]})["Results"][0]["ErrorCode"] == wire.NONE
 
 
 def idle(results):
-    """`large` and changes of the metadata beside many idle partitions, and beside ten."""
-    few, many = brokers = [compare_builds.Build(name, bench.BIN / "corelog") for name in ["beside-few", "beside-many"]]
+    """Measures `large` and metadata changes with many idle partitions and with ten."""
+    few, many = brokers = [compare_builds.Build(name, bench.BIN / "corelog") for name in ["idle-few", "idle-many"]]
     try:
         for broker in brokers:
             broker.settings = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
@@ -124,11 +124,11 @@ def idle(results):
             broker.start()
         wire.Client(few.port).create("few", 10)
         _, each = make_many(many, PARTITIONS["corelog"])
-        rows = [["figure", "median", "low", "high"], ["KiB of an idle partition", round(each, 2)]]
+        rows = [["metric", "median", "low", "high"], ["KiB per idle partition", round(each, 2)]]
         for broker in brokers:
             client = wire.Client(broker.port)
-            rows.append([f"ms of a topic more, {broker.name}", median_ms(lambda name: client.create(name, 1))])
-            rows.append([f"ms of an ACL more, {broker.name}", median_ms(lambda name: allow(client, name))])
+            rows.append([f"ms to create a topic, {broker.name}", median_ms(lambda name: client.create(name, 1))])
+            rows.append([f"ms to create an ACL, {broker.name}", median_ms(lambda name: allow(client, name))])
         compare_builds.rounds(results, "idle", brokers, PRODUCE["large"])
     finally:
         for broker in brokers:
@@ -140,14 +140,14 @@ def idle(results):
 
 
 def ratio(results, workload, column, over, under):
-    """The median of the rounds' ratios, and its 90 % interval."""
+    """Returns the median of the per-round ratios and its 90% confidence interval."""
     found = compare_builds.ratios(results, workload, "produce", column, over, under)
     return [round(value, 2) for value in compare_builds.interval(found)] if len(found) == ROUNDS else ["a run has failed", "", ""]
 
 
 def restart():
-    """Many partitions, a tenth of them with data; kill -9; how long until a hundred of them answer."""
-    rows = [["broker", "partitions", "with_data", "gb", "kib_each", "listens_s", "answers_s", "resident_mib"]]
+    """Measures the time from kill -9 until 100 of many partitions respond. A tenth of all partitions hold data."""
+    rows = [["broker", "partitions", "with_data", "gb", "kib_each", "listens_s", "responds_s", "resident_mib"]]
     for broker in [bench.Corelog("corelog"), bench.Kafka("kafka")]:
         partitions = PARTITIONS[broker.name]
         broker.start()
@@ -162,9 +162,9 @@ def restart():
                 begun = time.monotonic()
                 broker.launch()
                 listens = time.monotonic() - begun
-                # Half of them have data.
-                answered(broker.port, [(random.choice(written), random.randrange(of_each)) for _ in range(ASKED // 2)] +
-                         [(random.choice(topics), random.randrange(OF_TOPIC)) for _ in range(ASKED // 2)])
+                # Half of the sampled partitions hold data.
+                responded(broker.port, [(random.choice(written), random.randrange(of_each)) for _ in range(ASKED // 2)] +
+                         [(random.choice(topics), random.randrange(PARTITIONS_PER_TOPIC)) for _ in range(ASKED // 2)])
                 rows.append([broker.name, partitions, partitions // 10, GB, round(each, 2), round(listens, 2),
                              round(time.monotonic() - begun, 2), Meter(broker).resident()])
         finally:
@@ -172,23 +172,23 @@ def restart():
     save("restart", rows)
 
 
-def upkeep(results):
-    """Latency at half of what the slower broker takes, without retention and compaction and with both at work."""
-    brokers, runs, traces = with_upkeep(), [], []
+def maintenance(results):
+    """Measures latency at half of the slower broker's peak rate, with and without retention and compaction."""
+    brokers, runs, traces = with_maintenance(), [], []
     try:
         for broker in brokers:
             broker.start()
-        rate = min(most_records_per_s(broker) for broker in brokers) / 2
+        rate = min(max_records_per_s(broker) for broker in brokers) / 2
         for number in range(1, ROUNDS + 1):
             for broker in brokers:
-                runs += upkeep_round(results, broker, number, rate, traces)
+                runs += maintenance_round(results, broker, number, rate, traces)
     finally:
         for broker in brokers:
             broker.stop()
     results.save()
-    save("upkeep-runs", [Run._fields, *runs])
+    save("maintenance-runs", [Run._fields, *runs])
     if traces:
-        save("upkeep-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
+        save("maintenance-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
     rows = [["broker", "records_per_s", "quiet_p99_ms", "busy_p99_ms", "busy_to_quiet", "low", "high", "least_backlog_left",
              "calm_quiet_runs", "their_p99_ms", "calm_busy_runs", "their_p99_ms"]]
     for broker in brokers:
@@ -196,49 +196,49 @@ def upkeep(results):
         for way in ways:
             found = [run.p99_ms for run in runs if run.name == way and run.stolen <= CALM]
             calm += [len(found), round(statistics.median(found), 2) if found else ""]
-        rows.append([broker.name, round(rate), *(round(results.median("upkeep", way, "p99_ms"), 2) for way in ways),
-                     *ratio(results, "upkeep", "p99_ms", *reversed(ways)),
+        rows.append([broker.name, round(rate), *(round(results.median("maintenance", way, "p99_ms"), 2) for way in ways),
+                     *ratio(results, "maintenance", "p99_ms", *reversed(ways)),
                      min(run.backlog_left for run in runs if run.name in ways), *calm])
-    save("upkeep", rows)
+    save("maintenance", rows)
 
 
 Run = collections.namedtuple("Run", "name round p99_ms stolen backlog_left")
 
 
 def stolen_seconds():
-    """Of each processor, in the mean, since the machine started."""
+    """Returns the mean steal time per CPU since boot."""
     return int(Path("/proc/stat").read_text().split()[8]) / bench.TICKS / bench.CPUS
 
 
-def most_records_per_s(broker):
-    """What it takes of `large`; it is warm after that."""
+def max_records_per_s(broker):
+    """Returns the broker's peak `large` rate. This also warms the broker up."""
     run = f"{PRODUCE['large']} --duration {SECONDS} --warmup 5"
-    report = bench.finish(bench.loadgen(broker, "produce", "most", run, f"upkeep-{broker.name}-most"))
+    report = bench.finish(bench.loadgen(broker, "produce", "most", run, f"maintenance-{broker.name}-most"))
     broker.delete("most")
     return report["records_per_s"]
 
 
-def upkeep_round(results, broker, number, rate, traces):
-    """A quiet run and a busy one. If more than half of the cleaner's backlog is left, it had work to the end."""
+def maintenance_round(results, broker, number, rate, traces):
+    """Runs once without and once with maintenance. If over half of the backlog remains, the cleaner was busy throughout."""
     run = f"{PRODUCE['large']} --rate {rate:.0f} --arrival poisson --duration {2 * SECONDS} --warmup {WARMUP}"
     short = "--topic-config retention.bytes=33554432 --topic-config segment.bytes=16777216"
     client, backlog, topics = wire.Client(broker.port), f"backlog-{number}", []
-    # Logs so small that a run sees whole passes, and not only how the keys of the first are noted.
+    # Use small logs, so that a run covers complete compaction passes and not just the first key scan.
     fill(broker, backlog, GB / 10, f"--create 48 --keys {KEYS // 100} --topic-config segment.bytes=8388608", record_bytes=100)
     size, runs, trace = stored(broker, backlog), [], bench.DATA / "trace"
     for way, more in [("quiet", ""), ("busy", short)]:
         name = f"{broker.name}-{way}"
-        topics.append(f"upkeep-{way}-{number}")
+        topics.append(f"maintenance-{way}-{number}")
         os.sync()
 
         def start():
-            # Only now, for an attempt first waits until the machine is quiet.
+            # Start maintenance only now, because each attempt first waits for an idle machine.
             if way == "busy":
                 client.alter_topic(backlog, COMPACT)
             began.update(at=time.monotonic(), stolen=stolen_seconds())
             if TRACE and isinstance(broker, bench.Corelog):
                 began.update(trace=kernel_trace.begin(trace, WARMUP, SECONDS))
-            return [bench.loadgen(broker, "produce", topics[-1], f"{run} {more}", f"upkeep-{name}-{number}")]
+            return [bench.loadgen(broker, "produce", topics[-1], f"{run} {more}", f"maintenance-{name}-{number}")]
 
         began = {}
         reports, others = bench.attempt(start)
@@ -246,23 +246,23 @@ def upkeep_round(results, broker, number, rate, traces):
         runs.append(Run(name, number, reports[0]["latency"]["p99_ms"], round(stolen, 3), round(stored(broker, backlog) / size, 2)))
         if "trace" in began and began["trace"].wait() == 0:
             traces += [[name, number, *row] for row in kernel_trace.waits(trace)]
-        results.add("upkeep", name, number, "produce", reports[0], round(others, 2))
+        results.add("maintenance", name, number, "produce", reports[0], round(others, 2))
     for topic in [backlog, *topics]:
         broker.delete(topic)
     return runs
 
 
 def stored(broker, topic):
-    """Bytes of a topic's segments."""
+    """Returns the total size of a topic's segments in bytes."""
     while True:
         with contextlib.suppress(FileNotFoundError):
             return sum(path.stat().st_size for path in (broker.dir / "data").glob(f"{topic}-*/*.log"))
 
 
 def compaction():
-    """One log with many keys, compacted: time until it no longer shrinks, and what that took."""
+    """Compacts one log with many keys. Measures time and resources until the log stops shrinking."""
     rows = [["broker", "gb", "keys", "left_gb", "seconds", "cpu_s", "read_gb", "written_gb", "most_resident_mib"]]
-    for broker in with_upkeep():
+    for broker in with_maintenance():
         broker.start()
         try:
             fill(broker, "keyed", GB, f"--create 1 --keys {KEYS}", record_bytes=500)
@@ -272,14 +272,14 @@ def compaction():
             first = size = stored(broker, "keyed")
             busy, lately = begun, Meter(broker)
             while size >= first or time.monotonic() - busy < SETTLED:
-                assert time.monotonic() - begun < PATIENCE, f"{broker.name} has not done within {PATIENCE} s"
+                assert time.monotonic() - begun < TIMEOUT, f"{broker.name} did not finish within {TIMEOUT} s"
                 time.sleep(0.5)
                 now = stored(broker, "keyed")
                 if now != size or lately.since()[0] > SETTLED_CPU:
                     busy, lately = time.monotonic(), Meter(broker)
                 if now != size:
                     size, used, changed = now, meter.since(), time.monotonic()
-            rows.append([broker.name, GB, KEYS, round(size / 1e9, 2), round(changed - begun, 1), *used, meter.resident(most=True)])
+            rows.append([broker.name, GB, KEYS, round(size / 1e9, 2), round(changed - begun, 1), *used, meter.resident(maximum=True)])
         finally:
             broker.stop()
     save("compaction", rows)

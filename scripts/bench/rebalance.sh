@@ -1,62 +1,62 @@
 #!/usr/bin/env bash
-# How long a large group takes to get stable, on this repository's broker and on Apache Kafka, turn by turn within one
-# run. In each turn a group reads a topic that is written to slowly, and then:
-#   start   all members come, spread over 5 s
-#   join    one more comes                             }
-#   leave   one says farewell                          } EVENTS times
-#   kill    one vanishes; its session has to run out   }
-# It counts until the last change of anybody's partitions, behind which each partition has one owner and each member
-# has partitions. It also tells which members had to stop reading what they kept, and how long records waited.
-#   scripts/bench/rebalance.sh [PROTOCOL...]   without any: all of them
+# Measures how long a large consumer group takes to rebalance, alternating between Corelog and Apache Kafka.
+# In each trial, a group reads a topic with a low produce rate and goes through these events:
+#   start  all members join, spread over 5 s
+#   join   one more member joins
+#   leave  one member leaves cleanly
+#   kill   one member disappears, and its session must expire
+# An event lasts until the final assignment change, after which each partition has one owner and each member has a
+# partition. The report also shows record delays, and how many members had to stop reading a partition that they kept.
+#   scripts/bench/rebalance.sh [PROTOCOL...]   (all by default)
 #     eager        classic protocol, range assignor
 #     cooperative  classic protocol, cooperative-sticky assignor
 #     consumer     KIP-848, the broker's uniform assignor
-# The status is non-zero if a group did not get stable or a partition had two owners. Needs Go and a JDK, and Maven
-# unless KAFKA_LIBS is set. Starts brokers of its own on free ports and ends them.
-#   OUT          where results go (bench-results/DATE-CPUS/group-MEMBERS)
-#   MEMBERS, PARTITIONS  of the group and its topic (200, 400)
-#   ROUNDS       turns of each broker with each protocol (3); one takes about three minutes
-#   EVENTS       joins, leaves and kills in each turn (3)
-#   BROKERS      which brokers, and in which order (corelog kafka)
-#   SESSION      session timeout in seconds, of both protocols (10); all else is Kafka's default
-#   QUIET        a group is stable after so many seconds without a change (7); more than a heartbeat's interval of 5
-#   BIN          the broker ($CARGO_TARGET_DIR/release/corelog, built if it is not there)
-#   COMMIT       what BIN was built from (this tree's)
-#   KAFKA_LIBS   folder of Kafka 4.1's jars; without it they are fetched once through Maven
-#   NICE         nice level of brokers and clients alike, such as -15 on a machine with other work (0)
-#   HOLD         no turn begins while this file exists, so that others on the machine can measure
+# Fails if a group does not stabilize or a partition has two owners. Needs Go, a JDK, and Maven unless KAFKA_LIBS is set.
+#   OUT         results directory (bench-results/DATE-CPUS/group-MEMBERS)
+#   MEMBERS     group size (200)
+#   PARTITIONS  partitions of the topic (400)
+#   ROUNDS      trials per broker and protocol, about three minutes each (3)
+#   EVENTS      joins, leaves and kills per trial (3 of each)
+#   BROKERS     brokers to run, in order (corelog kafka)
+#   SESSION     session timeout in seconds (10); other group settings are Kafka's defaults
+#   QUIET       seconds without a change until a group counts as stable (7); must exceed the 5 s heartbeat interval
+#   BIN         broker binary (the release build, built if missing)
+#   COMMIT      commit of BIN, for the report (HEAD)
+#   KAFKA_LIBS  directory of Kafka 4.1 jars (downloaded once with Maven)
+#   NICE        nice level of the brokers and clients, such as -15 on a busy machine (0)
+#   HOLD        pause between trials while this file exists
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 usage() { sed -n '2,/^set /{/^#/s/^# \?//p}' "$0"; }
-give_up() { echo "rebalance: $*" >&2; exit 1; }
-needs() { command -v "$1" >/dev/null || give_up "$1 is needed (Debian: $2)"; }
+die() { echo "rebalance: $*" >&2; exit 1; }
+needs() { command -v "$1" >/dev/null || die "$1 is needed (Debian: $2)"; }
 case "${1:-}" in -h | --help) usage; exit ;; esac
 needs go golang-go
 needs java default-jdk-headless
 
 CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/corelog-bench
 source "$ROOT/scripts/lib/kafka-libs.sh"
-compgen -G "$KAFKA_LIBS/kafka-server-4*.jar" >/dev/null || give_up "there are no jars of Kafka 4 in KAFKA_LIBS"
+compgen -G "$KAFKA_LIBS/kafka-server-4*.jar" >/dev/null || die "no Kafka 4 jars found in KAFKA_LIBS"
 
 if [ -z "${BIN:-}" ]; then
   BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
   [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
 fi
-[ -x "$BIN" ] || give_up "there is no broker at $BIN"
+[ -x "$BIN" ] || die "there is no broker at $BIN"
 COMMIT=${COMMIT:-$(git -C "$ROOT" rev-parse --short HEAD 2>/dev/null || echo '?')}
 
 PROGRAM=$CACHE/rebalance-$(cat "$ROOT"/scripts/bench/rebalance/* | sha256sum | cut -c1-16)
 [ -x "$PROGRAM" ] || (mkdir -p "$CACHE" && cd "$ROOT/scripts/bench/rebalance" && go build -o "$PROGRAM" .) ||
-  give_up "scripts/bench/rebalance cannot be built"
+  die "scripts/bench/rebalance cannot be built"
 
 NICE=${NICE:-0}
 if [ "$NICE" != 0 ]; then
-  renice -n "$NICE" -p $$ >/dev/null || give_up "a nice level of $NICE is not allowed"
-  # Where Linux schedules by session, a nice level counts only within.
+  renice -n "$NICE" -p $$ >/dev/null || die "a nice level of $NICE is not allowed"
+  # With autogroup scheduling, a process's nice level applies only within its session, so set the session's too.
   [ ! -e /proc/$$/autogroup ] || echo "$NICE" >/proc/$$/autogroup
 fi
 MEMBERS=${MEMBERS:-200}
-# Some connections for each member, on both sides.
+# Each member opens several connections.
 ulimit -n "$(ulimit -H -n)"
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-rebalance.XXXXXX")
 CHILD=

@@ -1,28 +1,29 @@
 #!/usr/bin/env bash
-# What a second disk gives: the same load to a broker with one data directory and with two, turn by turn, each on a disk of its own
-# that takes no more than so many bytes a second. Prints MB/s of 1 KB records for each round, and the median ratio. Needs root
-# (loop devices, the kernel's bound for a group of processes); exit status 77 says that it was skipped.
-#   MB_PER_SECOND  what each disk takes (100)
-#   ROUNDS, SECONDS_EACH  (5, 5)
-#   BROKER, LOADGEN  the programs; default: this repository's, release before debug
-#   TMPDIR         where the disks' files are, 8 GB; in memory (/dev/shm) the disks are sure not to be one
+# Compares throughput with one data directory and with two, each on its own throttled loop device. Prints MB/s of 1 KB
+# records per round, and the median ratio.
+# Needs root for loop devices and cgroup I/O limits; exits with status 77 if they are unavailable.
+#   MB_PER_SECOND    write limit per disk (100)
+#   ROUNDS           number of rounds (5)
+#   SECONDS_EACH     measured seconds per run (5)
+#   BROKER, LOADGEN  binaries (the release build, else the debug build)
+#   TMPDIR           directory for 8 GB of disk images; use /dev/shm so that they do not share a physical disk
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 own_broker
 LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen} RATE=$((${MB_PER_SECOND:-100} * 1000000))
 loop_disk 4G; loop_disk 4G
 
-# A group of the kernel's first or second version, which holds whoever is in it to RATE on each disk.
+# A cgroup (v1 or v2) limits its processes to RATE bytes per second on each disk.
 GROUP=$WORK/group
 mkdir "$GROUP"
 if mount -t cgroup -o blkio none "$GROUP" 2>/dev/null; then
-  ADD=$GROUP/corelog-two-disks/cgroup.procs BOUND=$GROUP/corelog-two-disks/blkio.throttle.write_bps_device VALUE=$RATE
+  ADD=$GROUP/corelog-two-disks/cgroup.procs LIMIT_FILE=$GROUP/corelog-two-disks/blkio.throttle.write_bps_device VALUE=$RATE
 elif mount -t cgroup2 none "$GROUP" 2>/dev/null && echo +io >"$GROUP/cgroup.subtree_control"; then
-  ADD=$GROUP/corelog-two-disks/cgroup.procs BOUND=$GROUP/corelog-two-disks/io.max VALUE=wbps=$RATE
+  ADD=$GROUP/corelog-two-disks/cgroup.procs LIMIT_FILE=$GROUP/corelog-two-disks/io.max VALUE=wbps=$RATE
 else
-  skip "the kernel holds no processes to a rate"
+  skip "cgroup I/O limits are unavailable"
 fi
-# What this script starts is in the group with it. The group goes before the folder that it is mounted in.
+# Child processes inherit the cgroup. Remove the cgroup before deleting the directory that it is mounted in.
 leave() {
   set +e
   [ -z "$BROKER_PID" ] || { kill -9 "$BROKER_PID"; wait "$BROKER_PID"; BROKER_PID=; } 2>/dev/null
@@ -31,14 +32,14 @@ leave() {
 }
 trap leave EXIT
 mkdir "$GROUP/corelog-two-disks"
-for LOOP in "${LOOPS[@]}"; do echo "$(cat "/sys/block/$LOOP/dev") $VALUE" >"$BOUND"; done
+for LOOP in "${LOOPS[@]}"; do echo "$(cat "/sys/block/$LOOP/dev") $VALUE" >"$LIMIT_FILE"; done
 
 echo $$ >"$ADD"
 
-# round FLAG...: the MB/s of a broker with these, in $FOUND
+# round FLAG...: runs a broker with these flags and sets FOUND to its MB/s.
 round() {
   start_broker "$BROKER" --metrics off --cores 0,1 --journal 256MiB "$@" || exit 1
-  "$LOADGEN" produce --bootstrap "127.0.0.1:$PORT" --topic t --create 8 --duration "${SECONDS_EACH:-5}" --warmup 2 --json "$WORK/json" >"$WORK/said" 2>&1 || { cat "$WORK/said"; exit 1; }
+  "$LOADGEN" produce --bootstrap "127.0.0.1:$PORT" --topic t --create 8 --duration "${SECONDS_EACH:-5}" --warmup 2 --json "$WORK/json" >"$WORK/output" 2>&1 || { cat "$WORK/output"; exit 1; }
   stop_broker
   rm -rf "${DISKS[0]}/data" "${DISKS[1]}/data"
   FOUND=$(python3 -c 'import json,sys; print(json.load(open(sys.argv[1]))["mb_per_s"])' "$WORK/json")
@@ -52,5 +53,5 @@ done
 python3 - "$WORK/found" <<'END'
 import statistics, sys
 pairs = [[float(field) for field in line.split()] for line in open(sys.argv[1])]
-print(f"two disks take {statistics.median(two / one for one, two in pairs):.2f} times as much as one (median of {len(pairs)} rounds)")
+print(f"two disks reach {statistics.median(two / one for one, two in pairs):.2f} times the throughput of one (median of {len(pairs)} rounds)")
 END

@@ -1,11 +1,11 @@
-"""What bad-disk.sh, which see, does to a broker whose disk runs full.
+"""The client steps of bad-disk.sh. STATE is a file that lists the acknowledged records.
 
-full_disk.py PORT STATE fill         write until the disk is full, then look
-full_disk.py PORT STATE kill PID     the same with many records in flight, and kill the broker under them
-full_disk.py PORT STATE look         read all that was acknowledged, and let a group commit
-full_disk.py PORT STATE deletion     make room by deleting a topic, and wait until records are taken again
-full_disk.py PORT STATE retention    the same by its retention
-STATE is the file that keeps what was acknowledged."""
+full_disk.py PORT STATE fill       produce until the disk is full, then verify
+full_disk.py PORT STATE kill PID   fill the disk and kill the broker with many records in flight
+full_disk.py PORT STATE verify     read all acknowledged records and commit a group offset
+full_disk.py PORT STATE deletion   free space by deleting a topic, and wait until records are accepted
+full_disk.py PORT STATE retention  the same, but free space through retention
+"""
 
 import json
 import os
@@ -23,15 +23,15 @@ state = Path(sys.argv[2])
 # The checksum of each value, by topic and offset.
 acknowledged = json.loads(state.read_text()) if state.exists() else {}
 admin = AdminClient(address)
-PATIENCE = 120
+TIMEOUT = 120
 
 
-def produce(topic, value, patience_ms):
-    """One record; the error if it was not acknowledged."""
+def produce(topic, value, max_wait_ms):
+    """Produces one record. Returns the error if it was not acknowledged."""
     done = []
-    producer = Producer({**address, "acks": "all", "linger.ms": 0, "message.timeout.ms": patience_ms})
+    producer = Producer({**address, "acks": "all", "linger.ms": 0, "message.timeout.ms": max_wait_ms})
     producer.produce(topic, value, on_delivery=lambda error, message: done.append((error, message)))
-    producer.flush(patience_ms / 1000 + 30)
+    producer.flush(max_wait_ms / 1000 + 30)
     error, message = done[0]
     if error is None:
         acknowledged.setdefault(topic, {})[str(message.offset())] = zlib.crc32(value)
@@ -46,8 +46,8 @@ def make_topics():
         future.result(30)
 
 
-def look():
-    """Everything that was acknowledged is there; a group reads and commits."""
+def verify():
+    """Checks that every acknowledged record is readable and that a group can commit."""
     for topic, known in acknowledged.items():
         consumer = Consumer({**address, "group.id": "readers", "enable.auto.commit": False})
         start, end = consumer.get_watermark_offsets(TopicPartition(topic, 0), 30)
@@ -61,22 +61,22 @@ def look():
         assert not lost, f"{topic}: {len(lost)} of {len(known)} acknowledged records are lost"
         position = TopicPartition(topic, 0, end)
         consumer.commit(offsets=[position], asynchronous=False)
-        assert consumer.committed([position], 30)[0].offset == end, "the group has committed"
+        assert consumer.committed([position], 30)[0].offset == end, "the group's offset was not committed"
         consumer.close()
-    print("all acknowledged records are there, and a group commits")
+    print("all acknowledged records are present, and a group can commit")
 
 
 def begin():
     make_topics()
     assert produce("kept", os.urandom(100), 30_000) is None
-    look()
+    verify()
 
 
 def kill():
-    """The broker is killed when it has taken nothing for three seconds, while the producer still sends."""
+    """Kills the broker once it has accepted nothing for three seconds, while the producer is still sending."""
     begin()
     producer = Producer({**address, "enable.idempotence": True, "linger.ms": 0, "log_level": 0})
-    known, last = acknowledged.setdefault("filler", {}), time.monotonic() + PATIENCE
+    known, last = acknowledged.setdefault("filler", {}), time.monotonic() + TIMEOUT
 
     def note(error, message):
         nonlocal last
@@ -87,9 +87,9 @@ def kill():
         while len(producer) < 50:
             producer.produce("filler", os.urandom(100_000), on_delivery=note)
         producer.poll(0.05)
-        assert len(known) < 9000, "the disk never runs full"
+        assert len(known) < 9000, "the disk did not fill up"
     os.kill(int(sys.argv[4]), signal.SIGKILL)
-    assert known, "something was taken"
+    assert known, "no record was acknowledged"
     print(f"killed after {len(known)} records of 100 kB, with {len(producer)} in flight")
 
 
@@ -99,22 +99,22 @@ def fill():
     while error is None:
         error = produce("filler", os.urandom(900_000), 5_000)
         written += 1
-        assert written < 1000, "the disk never runs full"
-    print(f"refused after {written} records of 900 kB: {error.str()}")
+        assert written < 1000, "the disk did not fill up"
+    print(f"rejected after {written} records of 900 kB: {error.str()}")
 
 
 def resume():
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while produce("kept", os.urandom(100), 5_000) is not None:
-        assert time.monotonic() < end, "the broker does not take records again"
-    print("with room again, records are taken again")
+        assert time.monotonic() < end, "the broker still rejects records after space was freed"
+    print("records are accepted again after space was freed")
 
 
 def deletion():
     admin.delete_topics(["filler"])["filler"].result(30)
     del acknowledged["filler"]
     resume()
-    look()
+    verify()
 
 
 def retention():
@@ -126,7 +126,7 @@ def retention():
 
 
 def main():
-    steps = {"fill": lambda: (fill(), look()), "kill": kill, "look": look, "deletion": deletion, "retention": retention}
+    steps = {"fill": lambda: (fill(), verify()), "kill": kill, "verify": verify, "deletion": deletion, "retention": retention}
     steps[sys.argv[3]]()
     state.write_text(json.dumps(acknowledged))
 

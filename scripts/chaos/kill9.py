@@ -1,16 +1,16 @@
-"""Crash harness: a broker, real producers, SIGKILL, and an account of every record afterwards.
+"""Crash test: kills a broker under real producers and then verifies every record. Run it through kill9.sh.
 
 Producers (librdkafka, acks=all, idempotent) write numbered records to fixed partitions while the broker is killed and
-restarted. At the end everything is read back and compared with what the broker acknowledged. Reported are
+restarted. At the end, the log is compared with the acknowledgements. The possible violations are:
 
-  lost         an acknowledged record is not there (or a record that a consumer was already shown is not)
-  duplicated   a record is there twice, acknowledged or not
-  reordered    a producer's records of a partition do not stand in the order in which they were sent
-  misplaced    an acknowledged record is not at the acknowledged offset, or a consumer saw another record there before
-  damaged      a value is not one that was sent to that partition
-  fatal        a producer was told that its sequence is broken, which recovery must prevent
+  lost        a record that was acknowledged or consumed is missing
+  duplicated  a record appears twice, whether acknowledged or not
+  reordered   a producer's records in a partition are not in send order
+  misplaced   a record is not at its acknowledged offset, or a consumer saw a different record at that offset
+  corrupt     a value was never sent to that partition
+  fatal       a producer received a fatal sequence error, which recovery must prevent
 
-A record whose outcome is unknown to its producer may be there once or not at all. Run through kill9.sh.
+A record whose outcome is unknown to its producer may appear once or not at all.
 """
 
 import argparse
@@ -28,12 +28,12 @@ import threading
 import time
 import zlib
 
-# A record is known by (producer, partition, sequence).
+# A record is identified by (producer, partition, sequence).
 TOPIC = "kill9"
 
 
 def value_of(record, size):
-    """The value of a record: its identity, its size and a checksum, and content that follows from them."""
+    """Builds a record value from its identity, size and checksum, plus content derived from them."""
     head = "%d %d %d %d " % (*record, size)
     seed = zlib.crc32(head.encode())
     filler = random.Random(seed).randbytes(min(size, 512)) * (size // 512 + 1)
@@ -42,7 +42,7 @@ def value_of(record, size):
 
 
 def record_of(value):
-    """The inverse of value_of; None if the value is damaged."""
+    """The inverse of value_of; None if the value is corrupt."""
     try:
         body, crc = value[:-9], value[-9:]
         if crc != b" %08x" % zlib.crc32(body):
@@ -53,16 +53,16 @@ def record_of(value):
         return None
 
 
-def judge(acked, sent, shown, log):
+def evaluate(acked, sent, shown, log):
     """acked: {record: offset}. sent: {(producer, partition): next sequence}. shown: {(partition, offset): record or
-    None if damaged}. log: [(partition, offset, record or None)], in order of offset within a partition.
+    None if corrupt}. log: [(partition, offset, record or None)], in order of offset within a partition.
     Returns {kind of violation: [description]}."""
-    found = {kind: [] for kind in ("lost", "duplicated", "reordered", "misplaced", "damaged")}
+    found = {kind: [] for kind in ("lost", "duplicated", "reordered", "misplaced", "corrupt")}
     at, place, last = {}, {}, {}
     for partition, offset, record in log:
         place[partition, offset] = record
         if record is None or record[1] != partition or record[2] >= sent.get(record[:2], 0):
-            found["damaged"].append(f"{partition}:{offset} holds {record}")
+            found["corrupt"].append(f"{partition}:{offset} holds {record}")
             continue
         if record in at:
             found["duplicated"].append(f"{record} at {at[record]} and {partition}:{offset}")
@@ -78,7 +78,7 @@ def judge(acked, sent, shown, log):
             found["misplaced"].append(f"{record}, acknowledged at {record[1]}:{offset}, is at {at[record]}")
     for (partition, offset), record in shown.items():
         if (partition, offset) not in place:
-            found["lost"].append(f"{record}, shown to a consumer at {partition}:{offset}")
+            found["lost"].append(f"{record}, delivered to a consumer at {partition}:{offset}")
         elif place[partition, offset] != record:
             found["misplaced"].append(f"{partition}:{offset} showed {record}, holds {place[partition, offset]}")
     return found
@@ -92,7 +92,7 @@ def self_test():
     shown = {(p, o): r for p, o, r in log[:300]}
 
     def kinds(acked=acked, shown=shown, log=log):
-        return {k for k, v in judge(acked, sent, shown, log).items() if v}
+        return {k for k, v in evaluate(acked, sent, shown, log).items() if v}
 
     swapped = log[:]
     swapped[3], swapped[6] = (0, 3, log[6][2]), (0, 6, log[3][2])
@@ -101,20 +101,20 @@ def self_test():
         (set(), kinds()),
         (set(), kinds(acked={r: o for r, o in acked.items() if r != log[599][2]}, log=log[:-1])),  # unknown and absent
         ({"lost"}, kinds(log=log[:-1])),
-        ({"lost"}, kinds(acked=unacked, log=log[:3] + log[4:])),  # shown, then gone
+        ({"lost"}, kinds(acked=unacked, log=log[:3] + log[4:])),  # consumed, then lost
         ({"duplicated"}, kinds(log=log + [(3, 150, log[-1][2])])),
         ({"reordered"}, kinds(acked=unacked, shown={}, log=swapped)),
         ({"reordered", "misplaced"}, kinds(log=swapped)),
         ({"misplaced"}, kinds(acked={**acked, log[5][2]: 6})),
-        ({"damaged"}, kinds(log=log + [(3, 150, None)])),
-        ({"damaged"}, kinds(log=log + [(3, 150, (0, 3, 50))])),  # never sent
+        ({"corrupt"}, kinds(log=log + [(3, 150, None)])),
+        ({"corrupt"}, kinds(log=log + [(3, 150, (0, 3, 50))])),  # never sent
     ]
     for i, (want, got) in enumerate(expected):
         if want != got:
             sys.exit(f"self-test {i}: reported {got or 'nothing'}, planted {want or 'nothing'}")
     value = value_of((1, 2, 3), 5000)
-    spoilt = value[:2500] + bytes([value[2500] ^ 1]) + value[2501:]
-    if record_of(value) != (1, 2, 3) or record_of(spoilt) is not None or record_of(b"") is not None:
+    altered = value[:2500] + bytes([value[2500] ^ 1]) + value[2501:]
+    if record_of(value) != (1, 2, 3) or record_of(altered) is not None or record_of(b"") is not None:
         sys.exit("self-test: values")
 
 
@@ -135,24 +135,24 @@ class Broker:
         end = time.monotonic() + limit_s
         while time.monotonic() < end:
             if self.process.poll() is not None:
-                raise RuntimeError(f"the broker ended by itself with {self.process.returncode}")
+                raise RuntimeError(f"the broker exited unexpectedly with {self.process.returncode}")
             try:
                 socket.create_connection(("127.0.0.1", self.port), 1).close()
                 return
             except OSError:
                 time.sleep(0.02)
-        raise RuntimeError(f"the broker does not listen after {limit_s} s")
+        raise RuntimeError(f"the broker is not listening after {limit_s} s")
 
     def kill(self, sig=signal.SIGKILL):
         ended = self.process.poll()
         if ended is not None:
-            raise RuntimeError(f"the broker had ended by itself with {ended}")
+            raise RuntimeError(f"the broker exited unexpectedly with {ended}")
         self.process.send_signal(sig)
         self.process.wait(120)
 
 
 class Producers:
-    """Some producers, each on a thread, at a bounded rate so that the account of a long run fits into memory."""
+    """Producer threads, rate-limited so that the history of a long run fits in memory."""
 
     def __init__(self, count, partitions, config, rate, seed):
         self.partitions, self.config, self.rate = partitions, config, rate
@@ -171,7 +171,7 @@ class Producers:
             | {
                 "enable.idempotence": True,
                 "acks": "all",
-                "message.timeout.ms": 0,  # never give up: an outcome is unknown only when the producer must be replaced
+                "message.timeout.ms": 0,  # retry forever: an outcome is unknown only if the producer is replaced
                 "compression.type": codec,
                 "linger.ms": number % 3 * 5,
                 "message.max.bytes": 1000000,
@@ -188,21 +188,21 @@ class Producers:
         else:
             self.unknown[str(error.name())] += 1
 
-    def _run(self, number, chance):
+    def _run(self, number, rng):
         try:
-            self._produce(number, chance)
+            self._produce(number, rng)
         except Exception as e:  # reported by the main thread
             self.failure = e
 
-    def _produce(self, number, chance):
+    def _produce(self, number, rng):
         from confluent_kafka import KafkaException
 
         fatal = []
         producer, due = self._open(number, fatal), time.monotonic()
         while not self.stop.is_set():
-            partition = chance.randrange(self.partitions)
+            partition = rng.randrange(self.partitions)
             record = (number, partition, self.sent[number, partition])
-            size = chance.choice([0, 10, 100, 100, 1000, 1000, 10000] + ([400000] if chance.random() < 0.005 else []))
+            size = rng.choice([0, 10, 100, 100, 1000, 1000, 10000] + ([400000] if rng.random() < 0.005 else []))
             try:
                 producer.produce(
                     TOPIC,
@@ -218,7 +218,7 @@ class Producers:
                 if not fatal:
                     raise
             if fatal:
-                # such a producer is of no more use; what it had not delivered has an unknown outcome
+                # The producer must be replaced. Its undelivered records have an unknown outcome.
                 self.fatal.append(f"producer {number}: {fatal[0]}")
                 producer.purge()
                 producer.flush(5)
@@ -228,11 +228,11 @@ class Producers:
             time.sleep(max(0.0, due - time.monotonic()))
         left = producer.flush(120)
         if left:
-            self.unknown["not answered in 120 s after the last restart"] += left
+            self.unknown["no response within 120 s after the last restart"] += left
 
 
 class Reader:
-    """Reads all partitions from the start; `until` bounds a final reading, without it the reading is live."""
+    """Reads all partitions from the start, up to `until` if given and otherwise continuously."""
 
     def __init__(self, config, partitions):
         from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
@@ -242,7 +242,7 @@ class Reader:
             | {
                 "group.id": "unused",
                 "enable.auto.commit": False,
-                "auto.offset.reset": "error",  # a log that lost its end must not be read again from the start in silence
+                "auto.offset.reset": "error",  # report a truncated log instead of silently rereading it
                 "enable.partition.eof": True,
                 "fetch.wait.max.ms": 100,
                 "check.crcs": True,
@@ -267,7 +267,7 @@ class Reader:
 
 
 def follow(reader, stop, shown, errors):
-    """A consumer that lives through the kills: what it was shown must still be there at the end."""
+    """Consumes throughout the kills. Every record seen here must still exist at the end."""
     while not stop.is_set():
         kind, partition, offset, record = reader.poll()
         if kind == "record":
@@ -278,7 +278,7 @@ def follow(reader, stop, shown, errors):
 
 
 def read_all(config, partitions, ends):
-    """Everything up to the ends that the broker reports."""
+    """Reads all records up to the broker's end offsets."""
     reader, log, left = Reader(config, partitions), [], {p for p, e in ends.items() if e > 0}
     progress = time.monotonic()
     while left:
@@ -291,7 +291,7 @@ def read_all(config, partitions, ends):
         elif kind == "error":
             raise RuntimeError(f"reading back: {record}")
         elif time.monotonic() - progress > 120:
-            raise RuntimeError(f"reading back stands still; partitions {sorted(left)} have not ended")
+            raise RuntimeError(f"the final read stalled before the end of partitions {sorted(left)}")
     reader.consumer.close()
     return log
 
@@ -304,7 +304,7 @@ def create_topic(config, partitions, topic_config):
 
 
 def run(options):
-    chance = random.Random(options.seed)
+    rng = random.Random(options.seed)
     os.makedirs(options.work, exist_ok=True)
     data = os.path.join(options.work, "data")
     config = {
@@ -328,9 +328,9 @@ def run(options):
             thread.start()
         kills = early = 0
         while kills < options.cycles:
-            # one in ten is killed while it starts; else it must acknowledge something first
-            if chance.random() < 0.1 and kills > 0:
-                time.sleep(chance.uniform(0, 0.3))
+            # One kill in ten happens during startup. The others wait for an acknowledgement first.
+            if rng.random() < 0.1 and kills > 0:
+                time.sleep(rng.uniform(0, 0.3))
                 early += 1
             else:
                 broker.await_listening()
@@ -339,16 +339,16 @@ def run(options):
                     if producers.failure:
                         raise producers.failure
                     if time.monotonic() - since > 120:
-                        raise RuntimeError("nothing was acknowledged in 120 s since the broker listens")
+                        raise RuntimeError("no record was acknowledged within 120 s of startup")
                     time.sleep(0.01)
-                time.sleep(chance.uniform(0, options.up_s))
+                time.sleep(rng.uniform(0, options.up_s))
             broker.kill(signal.SIGTERM if options.graceful else signal.SIGKILL)
             kills += 1
-            if chance.random() < 0.5:
-                cores = chance.choice(all_cores)
+            if rng.random() < 0.5:
+                cores = rng.choice(all_cores)
             broker.start(cores)
             if kills % 10 == 0:
-                print(f"{kills} kills, {len(producers.acked)} acknowledged, {len(shown)} shown", flush=True)
+                print(f"{kills} kills, {len(producers.acked)} acknowledged, {len(shown)} consumed", flush=True)
         broker.await_listening()
         producers.stop.set()
         for thread in producers.threads:
@@ -364,13 +364,13 @@ def run(options):
         if broker.process and broker.process.poll() is None:
             broker.process.kill()
             broker.process.wait()
-    found = judge(producers.acked, producers.sent, shown, log)
+    found = evaluate(producers.acked, producers.sent, shown, log)
     found["lost"] += [f"live consumer: {e}" for e in errors]
     found["fatal"] = producers.fatal
     unknown = sum(producers.sent.values()) - len(producers.acked)
     print(
         f"{kills} kills ({early} while starting), {sum(producers.sent.values())} sent, {len(producers.acked)} acknowledged, "
-        f"{unknown} unknown {dict(producers.unknown) or ''}, {len(log)} read, {len(shown)} shown live, "
+        f"{unknown} unknown {dict(producers.unknown) or ''}, {len(log)} read, {len(shown)} consumed live, "
         f"{len(producers.fatal)} producers replaced"
     )
     return report(found, producers, shown, log, options.work)
@@ -393,8 +393,8 @@ def report(found, producers, shown, log, work):
         with open(os.path.join(work, "account.json"), "w") as f:
             acked = [[*r, o] for r, o in producers.acked.items()]
             json.dump({"acked": acked, "shown": [[*k, v] for k, v in shown.items()], "log": log}, f)
-        print(f"the account and the broker's data are in {work}")
-    extra = [f"{len(found[k])} {k}" for k in ("misplaced", "damaged", "fatal") if found[k]]
+        print(f"the history and the broker's data are in {work}")
+    extra = [f"{len(found[k])} {k}" for k in ("misplaced", "corrupt", "fatal") if found[k]]
     print(", ".join(extra + [f"{len(found[k])} {k}" for k in ("lost", "duplicated", "reordered")]))
     return not any(found.values())
 
@@ -402,12 +402,12 @@ def report(found, producers, shown, log, work):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--broker", help="command with {data}, {port} and {cores}")
-    parser.add_argument("--cores", default="0", help="lists of cores to choose from, parted by ';'")
-    parser.add_argument("--cycles", type=int, default=100, help="how many kills")
+    parser.add_argument("--cores", default="0", help="lists of cores to choose from, separated by ';'")
+    parser.add_argument("--cycles", type=int, default=100, help="number of kills")
     parser.add_argument("--port", type=int, default=19999)
     parser.add_argument("--producers", type=int, default=5)
     parser.add_argument("--partitions", type=int, default=12)
-    parser.add_argument("--rate", type=float, default=400, help="records a second and producer")
+    parser.add_argument("--rate", type=float, default=400, help="records per second per producer")
     parser.add_argument("--up-s", type=float, default=1.0, help="longest time between the first acknowledgement and the kill")
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument("--work", default=None)
@@ -422,7 +422,7 @@ def main():
     try:
         ok = run(options)
     except RuntimeError as e:
-        sys.exit(f"the run could not be judged: {e}; see {options.work}/broker.log")
+        sys.exit(f"the run could not be checked: {e}; see {options.work}/broker.log")
     sys.exit(0 if ok else 1)
 
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Kills the broker CYCLES times under real idempotent producers, restarts it (with other cores in some of the runs),
-# reads everything back and accounts for every record; see kill9.py for what is reported. Further arguments go there.
+# Repeatedly kills and restarts the broker under idempotent producers, sometimes on different cores, then verifies every
+# record. Arguments are passed to kill9.py, which describes the report.
 # The last line is "0 lost, 0 duplicated, 0 reordered", or the violations and a non-zero status.
-#   CYCLES       how many kills (100)
-#   CORES_LISTS  lists of cores, parted by ';' ("0;0,1", or "0" on one CPU)
-#   BROKER_CMD   command of the broker, with {data}, {port}, {cores}; default: this repository's, release before debug
-#   PYTHON_CACHE where the Python environment is kept ($XDG_CACHE_HOME/corelog-kill9)
+#   CYCLES        number of kills (100)
+#   CORES_LISTS   core lists to choose from, separated by ';' ("0;0,1", or "0" on one CPU)
+#   BROKER_CMD    broker command template, with {data}, {port} and {cores} (the release build, else the debug build)
+#   PYTHON_CACHE  directory of the Python environment ($XDG_CACHE_HOME/corelog-kill9)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 . "$ROOT/scripts/lib/python-client.sh"

@@ -1,27 +1,30 @@
 #!/usr/bin/env bash
-# A long life of one broker under uneven load: scripts/chaos/soak.sh [HOURS] (2; fractions are fine, 0.05 is what CI runs).
+# Runs one broker under mixed load for a long time and checks for leaks, slowdown and data loss.
+#   scripts/chaos/soak.sh [HOURS]      (2; fractions such as 0.05 are allowed)
+#   scripts/chaos/soak.sh --self-test  only verify that the checks can fail; every run does this first
 #
-# The load, each minute the same: loadgen writes bursts of large batches and of small records, verifies all when it reads
-# them back, and the topics of the minute before are deleted; idempotent producers, two transactional writers, groups of
-# both protocols whose members come and go, topics made and deleted by the same names, a table of 1 000 keys that is compacted, a ring that keeps its newest 4 MiB, readers that are shown everything,
-# slow readers, 200 connections that ask something each half minute; and 1 200 partitions that hold two small records each
-# and are left alone but for one record a second. Some 25 MB/s in the mean, under 20 GB on disk, `--memory 512MiB`.
+# The load repeats every minute. It averages about 25 MB/s and stays under 20 GB on disk, with `--memory 512MiB`:
+#   - loadgen writes and verifies bursts of large batches and small records; the previous minute's topics are deleted
+#   - idempotent producers, two transactional producers, and groups of both protocols with changing members
+#   - recreated topics, a compacted topic with 1,000 keys, and a topic that retains only 4 MiB
+#   - tailing consumers, slow consumers, and 200 connections that send a request every 30 s
+#   - 1,200 nearly idle partitions, which together receive one record per second
 #
-# The broker is left alone for the first hour, or in runs under two hours for their first half; then it is killed (kill -9)
-# each five to ten minutes, in shorter runs once or twice. `engine/checker/src/bin/judge.rs` judges what the real clients sent, were
-# answered and read; what loadgen finds wrong goes to the same log.
+# Kills (SIGKILL) start after the first hour, or halfway through a run shorter than two hours. They occur every five to
+# ten minutes, or once or twice in a short run. The `check-history` program of engine/checker verifies the clients'
+# event log, which includes any errors that loadgen found.
 #
-# A line by the minute (in runs under 12 minutes a twelfth of the run): memory, descriptors, processor time, MB/s produced,
-# CPU per GB moved, the CPU time that a fixed piece of work took (the yardstick: others use the machine too), p99 of produce;
-# from the broker's metrics, or /proc if it serves none. The verdicts: memory within 1.1 x --memory + 32 MiB and flat,
-# descriptors flat, CPU per GB of the last quarter, by the yardstick, within 10 % of the first's, p99 at most 1.5 times, minutes
-# with a kill or a start left out; nothing lost, duplicated, reordered. Runs under 20 minutes only tell what takes time.
-# The last line is "soak: N passed, M failed"; the status is 1 if any failed.
-#   scripts/chaos/soak.sh --self-test   only that verdicts can fail; each run begins with it
-#   BROKER, LOADGEN   the programs (this repository's, release before debug)
-#   TMPDIR            where data and logs go; of a run that failed the logs stay
-#   SOAK_CACHE        where the Python environment is kept ($XDG_CACHE_HOME/corelog-kill9, which scripts/chaos/kill9.sh uses too)
-#   CARGO             the cargo to use, for the judge
+# One line of statistics is printed per minute (twelve lines in a run under 12 minutes). CPU cost is normalized by a
+# calibration workload, because the speed of a shared machine varies. Minutes with a restart are excluded. Checks:
+#   - memory is within 1.1 x --memory + 32 MiB, and neither memory nor the descriptor count grows
+#   - from the first quarter to the last, CPU per GB changes by at most 10% and produce p99 rises at most 1.5 times
+#   - no record is lost, duplicated or reordered
+# Runs under 20 minutes report the memory and performance trends but do not check them.
+# The last line is "soak: N passed, M failed". Exits with status 1 if any check failed.
+#   BROKER, LOADGEN  binaries (the release build, else the debug build)
+#   TMPDIR           directory for data and logs; the logs of a failed run are kept
+#   SOAK_CACHE       directory of the Python environment ($XDG_CACHE_HOME/corelog-kill9)
+#   CARGO            cargo command
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
@@ -30,8 +33,8 @@ PYTHON_CACHE=${SOAK_CACHE:-${PYTHON_CACHE:-}}
 for DIR in "$TARGET/release" "$TARGET/debug"; do [ ! -x "$DIR/corelog" ] || break; done
 BROKER=${BROKER:-$DIR/corelog} LOADGEN=${LOADGEN:-$DIR/loadgen}
 cd "$ROOT"
-"${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin judge
+"${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history
 [ -x "$LOADGEN" ] || { "${CARGO:-cargo}" build --quiet --release -p corelog-loadgen; LOADGEN=$TARGET/release/loadgen; }
 export PYTHONDONTWRITEBYTECODE=1
 exec "$PYTHON" "$ROOT/scripts/chaos/soak/run.py" "$@" --broker "$BROKER" --loadgen "$LOADGEN" \
-  --judge "$TARGET/release/judge"
+  --checker "$TARGET/release/check-history"

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Is each acknowledgement behind a flush of the device? kill -9 cannot show that one is missing. One producer sends
-# RECORDS records with acks=all, each after the acknowledgement of the one before, to a broker on a loop device of its
-# own; the device's completed flush requests (/proc/diskstats, the kernel's field 16) must have risen by at least as
-# many. The control: the same without the journal's flushes must fail this. Needs root; exit status 77 says that it
-# was skipped.
-#   RECORDS        how many (200)
-#   BROKER         the broker; default: this repository's, release before debug
-#   FAULTY_BROKER  one that obeys CORELOG_FAULT; default: the one that `cargo test` has built or now builds
+# Checks that the broker flushes the device for every acknowledgement, which a kill -9 test cannot show.
+# A producer sends records one at a time with acks=all to a broker on a loop device. The device's flush count (field 16
+# of /proc/diskstats) must rise by at least the number of records. As a control, a broker with journal flushes disabled
+# must fail the same check.
+# Needs root for loop devices; exits with status 77 if they are unavailable.
+#   RECORDS        number of records (200)
+#   BROKER         broker binary (the release build, else the debug build)
+#   FAULTY_BROKER  broker binary that supports CORELOG_FAULT (the one built by `cargo test`)
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 RECORDS=${RECORDS:-200}
@@ -44,7 +44,7 @@ def delivered(error, _message):
 
 
 producer = Producer({"bootstrap.servers": f"127.0.0.1:{port}", "acks": "all", "linger.ms": 0})
-# The topic is made by the first record, with flushes of its own.
+# The first record creates the topic. Exclude the flushes that this causes.
 producer.produce("flushes", b"first")
 producer.flush(60)
 before = flushes()
@@ -63,5 +63,5 @@ echo "$ACKNOWLEDGED acknowledged one at a time, $FLUSHES flushes of $LOOP"
 export CORELOG_FAULT=unflushed:durable-write:1+
 count "$FAULTY_BROKER"
 echo "control, without the flush: $ACKNOWLEDGED acknowledged, $FLUSHES flushes"
-[ "$ACKNOWLEDGED" = "$RECORDS" ] && [ "$FLUSHES" -lt "$RECORDS" ] || { echo "FAILED: the control is not told apart"; exit 1; }
+[ "$ACKNOWLEDGED" = "$RECORDS" ] && [ "$FLUSHES" -lt "$RECORDS" ] || { echo "FAILED: the control run must acknowledge all records with fewer flushes"; exit 1; }
 echo "flush-count: passed"

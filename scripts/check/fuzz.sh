@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs each fuzz target of engine/fuzz for SECONDS (60): frames, requests of all APIs and versions, the validation
-# of record batches with their decompression, and the files of a data directory. Starts from the seeds in engine/fuzz/seeds and from what earlier runs
-# found under the target directory. An input that panics, hangs, or takes more memory than allowed ends it with a
-# non-zero status and is kept; `scripts/check/fuzz.sh TARGET FILE` runs that input again.
-#   TARGETS         some of them only, such as "frame request"; `file` takes the engine, and so most of the time to build
-#   CARGO           the cargo to use
-#   FUZZ_SANITIZER  address (needs RUSTC_BOOTSTRAP, which is set here, and no other toolchain), or none
-# Needs a C++ compiler. cargo-fuzz is built on first use; exit status 77 says that it cannot be had here.
+# Runs the fuzz targets of engine/fuzz, starting from engine/fuzz/seeds and the corpus of earlier runs. An input that
+# panics, hangs or exceeds the memory limit is saved and fails the run.
+#   scripts/check/fuzz.sh [SECONDS]    fuzz each target for this long (60)
+#   scripts/check/fuzz.sh TARGET FILE  replay a saved input
+#   TARGETS         targets to run ("frame request batch file security"); `file` needs the engine and is slow to build
+#   CARGO           cargo command
+#   FUZZ_SANITIZER  address (default) or none
+# Needs a C++ compiler, and installs cargo-fuzz on first use. Exits with status 77 if either is unavailable.
 set -euo pipefail
 cd "$(dirname "$0")/../../engine"
 CARGO=${CARGO:-cargo}
@@ -20,10 +20,10 @@ FEATURES=(); [[ " $TARGETS " != *" file "* ]] || FEATURES=(--features files)
 TRIPLE=$(rustc -vV | sed -n 's/^host: //p')
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/fuzz/target}
 mkdir -p "$TARGET_DIR"
-# The sanitizer is a compiler flag that stable has and hides; what it adds is a limit on each allocation.
+# RUSTC_BOOTSTRAP unlocks the sanitizer on stable Rust. The sanitizer enforces the limit on each allocation.
 RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$TARGET_DIR "$CARGO" fuzz build "${FEATURES[@]}" --sanitizer "${FUZZ_SANITIZER:-address}" --target "$TRIPLE"
 
-# A request must not take memory out of proportion; a zstd frame may ask for a window of 128 MiB.
+# Limits each allocation to 64 MB. Targets that decompress get more, because a zstd window can be 128 MiB.
 run() {
   local target=$1 malloc_mb=64; shift
   [ "$target" != batch ] && [ "$target" != file ] || malloc_mb=160
@@ -35,7 +35,7 @@ run() {
 case ${1:-60} in
   *[!0-9]*) run "$1" "$2"; exit ;;
 esac
-# Side by side: each has a core's time or less, and all are done after one's.
+# Run all targets in parallel.
 declare -A running
 for target in $TARGETS; do
   mkdir -p "$TARGET_DIR/fuzz-corpus/$target"

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Checks the protocols of engine/model in all of their states, within bounds, and that each planted error is found.
-#   scripts/check/models.sh             all that end within a minute, a quarter of an hour together
-#   scripts/check/models.sh quick       those that end within seconds
-#   scripts/check/models.sh NAME        a model, one run or one planted error; `list` names them, also those that run by name alone
-#   scripts/check/models.sh random NAME a run of the model `replication` by random walks, such as rf3-deep
+# Explores every state of the bounded protocol models in engine/model, and checks that each planted bug is detected.
+#   scripts/check/models.sh              all configurations that take under a minute each (15 minutes in total)
+#   scripts/check/models.sh quick        only those that take seconds
+#   scripts/check/models.sh NAME         one model, configuration or planted bug
+#   scripts/check/models.sh list         list all names, including configurations that run only when named
+#   scripts/check/models.sh random NAME  random walks through a `replication` configuration, such as rf3-deep
 set -euo pipefail
 cd "$(dirname "$0")/../../engine/model"
 : "${CARGO:=cargo}"
@@ -14,11 +15,11 @@ case ${1:-all} in
   all | quick) ;;
   *) exec "$model" "$@" ;;
 esac
-said=$(mktemp)
-trap 'rm -f "$said"' EXIT
-"$model" replication "${1:-}" >"$said" &
+output=$(mktemp)
+trap 'rm -f "$output"' EXIT
+"$model" replication "${1:-}" >"$output" &
 failed=0
-for name in truncation compaction founding; do "$model" "$name" "${1:-}" || failed=1; done
+for name in truncation compaction bootstrap; do "$model" "$name" "${1:-}" || failed=1; done
 wait $! || failed=1
-cat "$said"
+cat "$output"
 exit $failed

@@ -15,12 +15,12 @@ import java.util.concurrent.atomic.AtomicReference;
 import org.apache.kafka.common.utils.Exit;
 
 /**
- * Runs Kafka's unmodified command-line tools one after another in a single JVM, because a JVM start costs more than
- * most of the checks. Each request on stdin is a line of fields parted by U+001F: the paths for the tool's stdin,
- * stdout and stderr, its main class, its arguments. The answer on stdout is the tool's exit status.
+ * Runs Kafka's unmodified command-line tools sequentially in one JVM, because starting a JVM takes longer than most
+ * checks. Each request is a line on stdin with fields separated by U+001F: the paths of the tool's stdin, stdout and
+ * stderr, its main class, and its arguments. The response on stdout is the tool's exit status.
  *
- * <p>A tool that leaves through Kafka's Exit is unwound instead, and its shutdown hooks are run then: the console
- * producer flushes in one. The JVM ends when the process named by the first argument does.
+ * <p>A call to Kafka's Exit unwinds the tool and runs its shutdown hooks, which the console producer needs in order to
+ * flush. The JVM exits when the process given by the first argument does.
  */
 public final class Tools {
     private static final class Left extends Error {
@@ -55,7 +55,7 @@ public final class Tools {
 
     public static void main(String[] args) throws Exception {
         endWith(Long.parseLong(args[0]));
-        PrintStream answers = System.out;
+        PrintStream responses = System.out;
         BufferedReader requests = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         Redirectable out = new Redirectable();
         Redirectable err = new Redirectable();
@@ -72,11 +72,11 @@ public final class Tools {
                 System.err.flush();
                 out.to(OutputStream.nullOutputStream());
                 err.to(OutputStream.nullOutputStream());
-                answers.println(status);
+                responses.println(status);
             } catch (IOException e) {
-                answers.println("125 " + e);
+                responses.println("125 " + e);
             }
-            answers.flush();
+            responses.flush();
         }
     }
 

@@ -1,23 +1,23 @@
-# Groups of both protocols, transactions and what admin consoles ask, through five clients: Kafka's own (Java),
-# librdkafka, franz-go, kafkajs and kafka-python. One program each under clients/; what they check is the same.
-# With INTEROP_CA they speak SASL_SSL, as the user interop with INTEROP_PASSWORD.
+# Checks consumer groups, transactions and admin calls with five clients: Java, librdkafka, franz-go, kafkajs and
+# kafka-python. Each has a program in clients/. If INTEROP_CA is set, they use SASL_SSL as user `interop` with
+# INTEROP_PASSWORD.
 
 CONFLUENT_KAFKA=confluent-kafka==2.16.1 KAFKA_PYTHON=kafka-python==3.0.12 KAFKAJS=kafkajs@2.2.4
 CLIENTS=$HERE/clients
 
-# client NAME COMMAND...: runs a program that prints "pass CHECK" or "FAIL CHECK: WHY" for each check and "end" last,
-# and counts its lines. It gets the broker's address and a name that no other run has.
+# client NAME COMMAND...: runs a client program and counts its results. The program receives the broker address and a
+# unique run id. It prints "pass CHECK" or "FAIL CHECK: REASON" for each check, then "end".
 client() {
   local name=$1 out=$WORK/client.out line verdict; shift
   echo "=== $name: $*" >>"$WORK/log"
   timeout "${CLIENT_LIMIT:-600}" "$@" "$BOOTSTRAP" "$RUN" 2>>"$WORK/log" >"$out" </dev/null
   tee -a "$WORK/log" <"$out" | sed -nE "s/^(pass|FAIL) /\1  $name: /p"
   PASSED=$((PASSED + $(grep -c '^pass ' "$out"))) FAILED=$((FAILED + $(grep -c '^FAIL ' "$out")))
-  [ "$(tail -n 1 "$out")" = end ] || unable "$name" "the program did not come to its end; $(tail -n 1 "$WORK/log" | cut -c1-300)"
+  [ "$(tail -n 1 "$out")" = end ] || unable "$name" "the program did not finish; $(tail -n 1 "$WORK/log" | cut -c1-300)"
 }
 unable() { FAILED=$((FAILED + 1)); echo "FAIL  $1: $2"; }
 
-python_client() { # REQUIREMENT: an environment of its own, made once
+python_client() { # REQUIREMENT: installs it in a cached virtual environment
   local venv=$CACHE/python-${1//[^a-z0-9.-]/-}
   if ! [ -f "$venv/.complete" ]; then
     rm -rf "$venv"

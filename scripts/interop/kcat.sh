@@ -10,7 +10,7 @@ kcat_acks() {
   create acks-$1-$RUN
   seq 1000 | kc -P -t acks-$1-$RUN -X acks=$1
   all_there() { kc -C -t acks-$1-$RUN -o beginning -e -q | cmp - <(seq 1000); }
-  # acks=0 is answered by nobody, so the records may arrive after kcat has left
+  # acks=0 has no response, so the records may arrive after kcat exits.
   if [ "$1" = 0 ]; then eventually 30 all_there "$1"; else all_there "$1"; fi
 }
 kcat_headers() {
@@ -43,7 +43,7 @@ kcat_big_record() {
   create big-$RUN; head -c 675000 /dev/urandom | base64 -w0 >"$WORK/big"
   kc -P -t big-$RUN "$WORK/big"; kc -C -t big-$RUN -o beginning -e -q -D '' | cmp - "$WORK/big"
 }
-kcat_waiting_consumer() { # a fetch that waits must be answered when a record comes
+kcat_waiting_consumer() { # a waiting fetch must complete when a record arrives
   create tail-$RUN
   kc -C -t tail-$RUN -o end -c 1 -q >"$WORK/tail" & local consumer=$!
   arrived() { echo now | kc -P -t tail-$RUN; ! kill -0 $consumer 2>/dev/null; }

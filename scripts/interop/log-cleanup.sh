@@ -1,30 +1,29 @@
 #!/usr/bin/env bash
-# What retention and compaction leave, here and in Apache Kafka: the same records go to both, of all codecs, with keys,
-# tombstones and headers, by idempotent and transactional producers, committed and aborted; to topics that are compacted,
-# that delete by size or by time, and that do both. Both clean up and are restarted; then Kafka's consumer must find the
-# same records at the same offsets in both, and Kafka's own tool must read our segments without complaint.
-#   scripts/interop/log-cleanup.sh
-#   BIN          the broker ($CARGO_TARGET_DIR/release/corelog, built if it is not there)
-#   KAFKA_LIBS   folder of Kafka 4.1's jars; without it they are fetched once through Maven
-#   KEEP         keep the work directory
+# Checks that retention and compaction keep the same records in Corelog as in Apache Kafka.
+# Both brokers receive the same input: all codecs, keys, tombstones, headers, and committed and aborted transactions.
+# The topics use compaction, retention by size or time, or both. After cleanup and a restart, Kafka's consumer must read
+# the same records at the same offsets from both. DumpLogSegments must accept Corelog's segments.
+#   BIN         broker binary (the release build, built if missing)
+#   KAFKA_LIBS  directory of Kafka 4.1 jars (downloaded once with Maven)
+#   KEEP        if set, keep the work directory
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
-give_up() { echo "survivors: $*" >&2; exit 1; }
-command -v javac >/dev/null || give_up "a JDK is needed (Debian: default-jdk-headless)"
+die() { echo "log-cleanup: $*" >&2; exit 1; }
+command -v javac >/dev/null || die "a JDK is needed (Debian: default-jdk-headless)"
 source "$ROOT/scripts/lib/kafka-libs.sh"
 if [ -z "${BIN:-}" ]; then
   BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
   [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
 fi
 
-WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-survivors.XXXXXX")
+WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-log-cleanup.XXXXXX")
 OURS=127.0.0.1:$((20000 + $$ % 20000)) KAFKA=127.0.0.1:$((20001 + $$ % 20000)) CONTROLLER=127.0.0.1:$((20002 + $$ % 20000))
 finish() { kill $(jobs -p) 2>/dev/null || true; wait 2>/dev/null || true; [ -n "${KEEP:-}" ] && echo "kept: $WORK" || rm -rf "$WORK"; }
 trap finish EXIT
 JAVA=(java -XX:+UseSerialGC -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=error -cp "$WORK:$KAFKA_LIBS/*")
 javac -d "$WORK" -cp "$KAFKA_LIBS/*" "$ROOT/scripts/interop/log-cleanup/LogCleanup.java"
 
-# Both look for what may go, and compact, twice a second.
+# Both brokers check retention and compaction twice per second.
 SETTINGS=(log.retention.check.interval.ms=500 log.cleaner.backoff.ms=500)
 start_ours() {
   "$BIN" --listen "$OURS" --metrics off --data-dir "$WORK/ours" --memory 256MiB "${SETTINGS[@]/#/--set=}" >>"$WORK/ours.log" 2>&1 &
@@ -35,8 +34,8 @@ start_kafka() {
   KAFKA_PID=$!; listens "$KAFKA" "$KAFKA_PID"
 }
 listens() {
-  for _ in $(seq 600); do (: <"/dev/tcp/${1%:*}/${1#*:}") 2>/dev/null && return; kill -0 "$2" || give_up "a broker has ended, see its log"; sleep 0.1; done
-  give_up "nothing listens on $1"
+  for _ in $(seq 600); do (: <"/dev/tcp/${1%:*}/${1#*:}") 2>/dev/null && return; kill -0 "$2" || die "a broker exited; see its log"; sleep 0.1; done
+  die "nothing listens on $1"
 }
 stop() { kill -TERM "$1"; wait "$1" || true; }
 printf '%s\n' process.roles=broker,controller node.id=1 "listeners=PLAINTEXT://$KAFKA,CONTROLLER://$CONTROLLER" \
@@ -47,11 +46,11 @@ printf '%s\n' process.roles=broker,controller node.id=1 "listeners=PLAINTEXT://$
   -c "$WORK/server.properties" --standalone >"$WORK/kafka.log" 2>&1
 
 start_ours; start_kafka
-# Ours counts age from the receipt; Kafka's rule is one of its settings.
+# Corelog measures a record's age from its arrival by default. retention.time=record selects Kafka's rule.
 "${JAVA[@]}" LogCleanup write "$OURS" retention.time=record
 "${JAVA[@]}" LogCleanup write "$KAFKA"
 "${JAVA[@]}" LogCleanup age "$OURS"; "${JAVA[@]}" LogCleanup age "$KAFKA"
-# settled WHO ADDRESS: its records, once they stay the same for ten seconds
+# settled NAME ADDRESS: reads a broker's records into $WORK/NAME.read until they are unchanged for ten seconds.
 settled() {
   local before=; "${JAVA[@]}" LogCleanup read "$2" >"$WORK/$1.read"
   while [ "$before" != "$(sha256sum <"$WORK/$1.read")" ]; do
@@ -64,14 +63,14 @@ stop "$OURS_PID"; stop "$KAFKA_PID"
 failed=0
 complaints=$(find "$WORK/ours" -name '*.log' -size +0 -path '*-[0-9]*/*' | paste -sd, |
   xargs "${JAVA[@]}" kafka.tools.DumpLogSegments --files 2>&1 | grep -vE '^Dumping|^Log starting offset|isvalid: true$' || true)
-[ -z "$complaints" ] && echo "pass  Kafka's tool reads all segments" || { failed=1; echo "FAIL  Kafka's tool says:"; head -5 <<<"$complaints"; }
+[ -z "$complaints" ] && echo "pass  Kafka's tool reads all segments" || { failed=1; echo "FAIL  Kafka's tool reports:"; head -5 <<<"$complaints"; }
 start_ours; start_kafka
 settled ours "$OURS"; settled kafka "$KAFKA"
-# of TOPIC ISOLATION WHO. Where logs are compacted and grow old, it is a race which comes first: what is young counts.
-of() { grep "^$2 $1-" "$WORK/$3.read" | if [ "$1" = both ]; then awk '$4 >= 1800000 && $3 != "from"'; else cat; fi; }
+# records TOPIC ISOLATION NAME. In the topic `both`, retention races with compaction, so compare only unexpired records.
+records() { grep "^$2 $1-" "$WORK/$3.read" | if [ "$1" = both ]; then awk '$4 >= 1800000 && $3 != "from"'; else cat; fi; }
 for topic in compacted both by-size by-time; do
   for isolation in read_uncommitted read_committed; do
-    mine=$(of $topic $isolation ours); theirs=$(of $topic $isolation kafka)
+    mine=$(records $topic $isolation ours); theirs=$(records $topic $isolation kafka)
     if [ "$mine" = "$theirs" ]; then
       echo "pass  $topic, $isolation: the same $(grep -vc ' from ' <<<"$mine") records at the same offsets"
     else

@@ -1,6 +1,6 @@
-# Real input: each line of the package index, keyed by its package, through two unrelated clients and every codec, then
-# read back by both. A key's lines must come back complete and in their order; after kill -9 and a restart (on other
-# cores in half of the runs) every record must stand at the offset where it stood before.
+# Writes apt's package index, keyed by package, with two independent clients and every codec, then reads it with both.
+# Each key's lines must be complete and in order. After kill -9 and a restart (on different cores in half of the runs),
+# every record must have the same offset.
 
 CODECS="none gzip snappy lz4 zstd" PARTITIONS=12
 TAB=$'\t'
@@ -10,7 +10,7 @@ write_kcat() { kc -P -t "$1" -K "$TAB" -z "$2" <"$WORK/corpus" 2>&1; }
 write_java() { console_producer --topic "$1" --compression-codec "$2" --property parse.key=true --property key.separator="$TAB" <"$WORK/corpus"; }
 write() { create "$2" $PARTITIONS; "write_$1" "$2" "$3"; }
 
-# both leave partition, offset, key, value in order of partition and offset
+# Both readers print partition, offset, key and value, sorted by partition and offset.
 read_kcat() { kc -C -t "$1" -o beginning -e -q -f "$KCAT_FORMAT" | sort -s -t "$TAB" -k1,1n -k2,2n; }
 read_java() {
   local p n
@@ -26,8 +26,8 @@ read_java() {
 # kcat's third column is the length of the value, -1 for null (a corpus has none)
 drop_length() { sed -E 's/^([0-9]+\t[0-9]+)\t-1\t/\1\t<null>\t/; s/^([0-9]+\t[0-9]+)\t[0-9]+\t/\1\t/'; }
 
-# whole FILE: what was read equals the corpus, key by key in order, at offsets without gaps
-whole() {
+# matches_corpus FILE: checks that each key's records equal the corpus, in order, and that offsets have no gaps.
+matches_corpus() {
   awk -F"$TAB" '{ if ($2 != next_[$1] + 0) { print "partition " $1 ": offset " $2 " after " next_[$1] - 1; exit 1 } next_[$1] = $2 + 1 }
                 { if ($3 in home && home[$3] != $1) { print "key " $3 " in two partitions"; exit 1 } home[$3] = $1 }' "$1"
   cut -f3- "$1" | sort -s -t "$TAB" -k1,1 >"$WORK/by_key"
@@ -35,8 +35,8 @@ whole() {
 }
 read_back() { # CLIENT TOPIC
   if [ "$1" = kcat ]; then read_kcat "$2" | drop_length >"$WORK/read"; else read_java "$2" >"$WORK/read"; fi
-  whole "$WORK/read"
-  if [ -f "$WORK/$2.first" ]; then cmp "$WORK/read" "$WORK/$2.first" || { echo "not what the first reader got"; return 1; }; else mv "$WORK/read" "$WORK/$2.first"; fi
+  matches_corpus "$WORK/read"
+  if [ -f "$WORK/$2.first" ]; then cmp "$WORK/read" "$WORK/$2.first" || { echo "records differ from the first read"; return 1; }; else mv "$WORK/read" "$WORK/$2.first"; fi
 }
 
 real_input() {
@@ -47,12 +47,12 @@ real_input() {
   for writer in kcat java; do for codec in $CODECS; do
     topic=real-$writer-$codec-$RUN
     check "real input: $writer writes $codec" write $writer $topic $codec
-    for reader in kcat java; do check "real input: $reader reads $codec of $writer" read_back $reader $topic; done
+    for reader in kcat java; do check "real input: $reader reads $codec written by $writer" read_back $reader $topic; done
   done; done
 }
 real_input_after_restart() {
   local writer codec reader
   for writer in kcat java; do for codec in $CODECS; do for reader in kcat java; do
-    check "after kill -9: $reader reads $codec of $writer" read_back $reader real-$writer-$codec-$RUN
+    check "after kill -9: $reader reads $codec written by $writer" read_back $reader real-$writer-$codec-$RUN
   done; done; done
 }

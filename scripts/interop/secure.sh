@@ -1,5 +1,5 @@
-# A cluster of three by the README's commands for a secure one, with a listener of SASL_SSL besides: the five clients' groups and
-# transactions over that, Kafka's tools by a certificate, a scanner, and an outsider's attacks.
+# Starts a three-node TLS cluster with an additional SASL_SSL listener. Tests the five clients over SASL_SSL and Kafka's
+# tools with a client certificate, then runs a TLS scanner and the attack suite.
 
 secure_start() {
   local port n; port=$(free_port); SECURE=$WORK/secure
@@ -39,13 +39,13 @@ secure_attacks() { BROKER=$BIN FLOOD=0 "$ROOT/scripts/security/run.sh" | grep -v
 
 secure_checks() {
   local -x INTEROP_PASSWORD=Secret-$RUN
-  secure_start || { unable secure "the cluster does not start: $(tail -qn 1 "$SECURE"/?.log)"; return; }
-  check "secure: Kafka's tools and kcat by a certificate" secure_tools
-  check "secure: a scanner finds nothing weak" secure_scan
+  secure_start || { unable secure "the cluster failed to start: $(tail -qn 1 "$SECURE"/?.log)"; return; }
+  check "secure: Kafka's tools and kcat with a client certificate" secure_tools
+  check "secure: sslscan finds no weak protocol or cipher" secure_scan
   if [[ "secure: clients" =~ ${INTEROP_ONLY:-} ]]; then
     echo "over SASL_SSL, on three nodes:"
-    BOOTSTRAP=$BY_SASL INTEROP_CA=$SECURE/ca.pem INTEROP_ONLY='offsets with the records(, group classic)?$' clients_checks
+    BOOTSTRAP=$BY_SASL INTEROP_CA=$SECURE/ca.pem INTEROP_ONLY='atomic offset commit(, group classic)?$' clients_checks
   fi
   secure_stop
-  check "secure: an outsider's attacks" secure_attacks
+  check "secure: attack suite" secure_attacks
 }

@@ -7,7 +7,7 @@ topics_create() {
   want 'Partition: 2.*Leader: [0-9]+.*Replicas: [0-9]+.*Isr: [0-9]+' "$WORK/out"
 }
 topics_list() { create t2-$RUN; topics --list >"$WORK/out"; want "^t2-$RUN\$" "$WORK/out"; topics --list --exclude-internal >"$WORK/out"; want "^t2-$RUN\$" "$WORK/out"; deny '^__' "$WORK/out"; }
-topics_refused() {
+topics_rejected() {
   create t3-$RUN
   ! create t3-$RUN >"$WORK/out" 2>&1; want 'already exists' "$WORK/out"
   topics --create --if-not-exists --topic t3-$RUN --partitions 1
@@ -27,7 +27,7 @@ topics_delete() {
   create t6-$RUN 2; seq 10 | kc -P -t t6-$RUN; topics --delete --topic t6-$RUN
   gone() { topics --list >"$WORK/out"; deny "^t6-$RUN\$" "$WORK/out"; }; eventually 30 gone
   ! topics --delete --topic t6-$RUN >"$WORK/out" 2>&1
-  # a topic of the same name is another topic, and it is empty
+  # A recreated topic must be empty.
   again() { create t6-$RUN 1; }; eventually 30 again
   offsets --topic t6-$RUN --time -1 >"$WORK/out"; want "^t6-$RUN:0:0\$" "$WORK/out"
 }
@@ -40,7 +40,7 @@ configs_topic() {
   configs $e --describe --all >"$WORK/out"; want 'compression.type=producer' "$WORK/out"; want 'segment.bytes=1073741824' "$WORK/out"
   ! configs $e --alter --add-config no.such.config=1 >"$WORK/out" 2>&1
 }
-configs_max_message_bytes() { # a config must change what the broker does, not only what it says
+configs_max_message_bytes() { # the config must take effect, not just appear in DescribeConfigs
   create t8-$RUN 1 --config max.message.bytes=1000
   head -c 5000 /dev/zero | tr '\0' a >"$WORK/big"
   ! kc -P -t t8-$RUN "$WORK/big" >"$WORK/out" 2>&1; want 'too large|size' "$WORK/out"
@@ -59,7 +59,7 @@ api_versions() {
   kafka $T.BrokerApiVersionsCommand --bootstrap-server "$BOOTSTRAP" >"$WORK/out"
   for a in 'Produce\(0\)' 'Fetch\(1\)' 'ListOffsets\(2\)' 'Metadata\(3\)' 'ApiVersions\(18\)' 'CreateTopics\(19\)' 'InitProducerId\(22\)'; do want "$a: [0-9]+ to [0-9]+ \[usable: [0-9]+\]" "$WORK/out"; done
 }
-console_idempotent() { # idempotence is the console producer's default; the perf producer's too
+console_idempotent() { # the console producer is idempotent by default
   create ta-$RUN 3; seq 20000 | console_producer --topic ta-$RUN
   same "$(kc -C -t ta-$RUN -o beginning -e -q | sort -n | md5sum)" "$(seq 20000 | md5sum)"
 }
@@ -93,7 +93,7 @@ dump_log() {
   [ -n "${DATA_DIR:-}" ] || skip "needs the data directory (INTEROP_DATA_DIR)"
   create tg-$RUN 1 --config segment.bytes=1048576
   head -c 6000000 /dev/urandom | base64 -w 1000 >"$WORK/big"; kc -P -t tg-$RUN -l "$WORK/big"
-  # a segment may be filled behind the acknowledgement: wait for the second one to be there
+  # Segments are written after the acknowledgement, so wait until sealed segments exist.
   sealed() { ls "$DATA_DIR/tg-$RUN-0/"*.log >"$WORK/segments" 2>/dev/null && [ "$(wc -l <"$WORK/segments")" -ge 3 ]; }
   eventually 60 sealed || { echo "no sealed segment:"; ls -l "$DATA_DIR/tg-$RUN-0/"; return 1; }
   local first second; first=$(sed -n 1p "$WORK/segments"); second=$(basename "$(sed -n 2p "$WORK/segments")" .log)
@@ -110,11 +110,11 @@ tools_checks() {
   check "broker-api-versions" api_versions
   check "topics: create, describe" topics_create
   check "topics: list" topics_list
-  check "topics: what is refused" topics_refused
+  check "topics: invalid requests are rejected" topics_rejected
   check "topics: add partitions" topics_alter
   check "topics: delete, create again" topics_delete
   check "configs: topic" configs_topic
-  check "configs: max.message.bytes is obeyed" configs_max_message_bytes
+  check "configs: max.message.bytes is enforced" configs_max_message_bytes
   check "get-offsets" get_offsets
   check "console producer: idempotent" console_idempotent
   check "console producer: headers" console_headers

@@ -1,6 +1,5 @@
-# A disk of one's own for the scripts that need to fill it, to make it read-only, or to count its flushes; sourced by
-# them. Gives: loop_disk SIZE (sets DISK, LOOP and WORK; once more for another one), python_client (sets PYTHON), free_port, start_broker, and
-# the clean-up at exit. Without root or loop devices it leaves with status 77, which means: skipped.
+# Sourced by scripts that run a broker on a loop device, to fill it, make it read-only or count its flushes. Cleans up
+# on exit. Exits with status 77 if root or loop devices are unavailable.
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 BROKER_PID= DISKS=() LOOPS=()
@@ -8,7 +7,7 @@ BROKER_PID= DISKS=() LOOPS=()
 skip() { echo "skipped: $*"; exit 77; }
 
 clean_up() {
-  set +e # or the first command that fails leaves the disk mounted
+  set +e # otherwise a failing command would leave the disk mounted
   [ -z "$BROKER_PID" ] || { kill -9 "$BROKER_PID" 2>/dev/null; wait "$BROKER_PID" 2>/dev/null; }
   local of
   for of in "${DISKS[@]}"; do umount "$of" 2>/dev/null; done
@@ -17,7 +16,8 @@ clean_up() {
 }
 trap clean_up EXIT
 
-# loop_disk SIZE: ext4 on a file, mounted on $DISK as the loop device $LOOP
+# loop_disk SIZE: creates and mounts an ext4 image. Sets DISK (mount point), LOOP (device) and WORK (scratch directory).
+# Call it again for another disk.
 loop_disk() {
   local device number=${#DISKS[@]}
   [ "$(id -u)" = 0 ] || skip "loop devices need root"
@@ -30,7 +30,7 @@ loop_disk() {
   DISKS+=("$DISK")
 }
 
-# python_client: a Python with confluent-kafka, shared with kill9.sh
+# Sets PYTHON to an interpreter with confluent-kafka. Uses the same environment as python-client.sh.
 python_client() {
   local venv=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv client=confluent-kafka==2.16.1
   PYTHON=$venv/bin/python
@@ -42,26 +42,27 @@ python_client() {
 
 free_port() { while PORT=$((20000 + RANDOM % 12000)); (exec 9<>"/dev/tcp/127.0.0.1/$PORT") 2>/dev/null; do :; done; }
 
-# own_broker: this repository's, release before debug, in $BROKER
+# Sets BROKER, unless it is already set, to the release build or else the debug build.
 own_broker() {
   local found
   for found in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$found" ] || break; done
   BROKER=${BROKER:-$found}
-  [ -x "$BROKER" ] || { echo "there is no $BROKER: build it first, cargo build --release"; exit 1; }
+  [ -x "$BROKER" ] || { echo "$BROKER not found; build it with: cargo build --release"; exit 1; }
 }
 
-# start_broker BINARY FLAG...: on $DISK/data and a free $PORT, its log in $WORK/log; waits until it listens
+# start_broker BINARY FLAG...: starts a broker on $DISK/data and a free $PORT, and waits until it listens. Logs to
+# $WORK/log.
 start_broker() {
   local binary=$1; shift; free_port
-  : >"$WORK/log" # here, for the broker's own redirection may come later than the first look into the log of the last one
+  : >"$WORK/log" # truncate now, or the loop below could read the previous broker's log
   "$binary" --data-dir "$DISK/data" --listen "127.0.0.1:$PORT" "$@" >"$WORK/log" 2>&1 & BROKER_PID=$!
   for _ in $(seq 600); do
     ! grep -q "listening on" "$WORK/log" || return 0
-    kill -0 $BROKER_PID 2>/dev/null || { wait $BROKER_PID; echo "the broker ended with status $?:"; cat "$WORK/log"; BROKER_PID=; return 1; }
+    kill -0 $BROKER_PID 2>/dev/null || { wait $BROKER_PID; echo "the broker exited with status $?:"; cat "$WORK/log"; BROKER_PID=; return 1; }
     sleep 0.1
   done
-  echo "the broker does not listen:"; cat "$WORK/log"; return 1
+  echo "the broker is not listening:"; cat "$WORK/log"; return 1
 }
 
-# stop_broker: with SIGTERM; the status is the broker's
+# Sends SIGTERM and returns the broker's exit status.
 stop_broker() { local pid=$BROKER_PID; BROKER_PID=; kill -TERM "$pid"; wait "$pid"; }

@@ -1,5 +1,5 @@
-# A Python with librdkafka's client, for the scripts that need one; sourced by them. Gives PYTHON. It is made once, in
-# PYTHON_CACHE ($XDG_CACHE_HOME/corelog-kill9).
+# Source this file to set PYTHON to an interpreter with confluent-kafka (librdkafka). The environment is created once,
+# in PYTHON_CACHE ($XDG_CACHE_HOME/corelog-kill9).
 VENV=${PYTHON_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill9}/venv
 CLIENT=confluent-kafka==2.16.1
 if ! [ -f "$VENV/$CLIENT" ]; then

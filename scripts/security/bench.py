@@ -1,6 +1,7 @@
-"""What security costs: TLS beside plaintext for this broker and for Kafka, turn by turn; handshakes; ACLs; a flood beside a producer.
+"""Benchmarks TLS against plaintext on Corelog and Kafka, and measures handshakes, ACLs and a connection flood.
 
-The broker has core 0, and loadgen core 1. Lines go to standard output and to DIR/results.txt, loadgen's reports to DIR/raw.
+The broker runs on core 0 and loadgen on core 1. Results go to standard output and DIR/results.txt, and loadgen's
+reports to DIR/raw.
 """
 
 import json
@@ -24,9 +25,9 @@ import wire
 OUT, ROUNDS = Path(sys.argv[1]).resolve(), int(os.environ.get("ROUNDS", 3))
 PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], int(os.environ.get("AGE_SECONDS", 30))
 LOADGEN = str(Path(os.environ["BROKER"]).with_name("loadgen"))
-# Of 1 KiB each: less than the tail's cache holds.
+# Number of 1 KiB records. They fit in the tail cache.
 RECORDS = 300_000
-# They are read so often: once takes a tenth of a second, and the time of a process is counted in hundredths.
+# Repeat the read, because one takes about 0.1 s and CPU time has a resolution of 0.01 s.
 FETCHES = 6
 STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 
@@ -55,7 +56,7 @@ class Broker:
             subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", "A" * 21 + "Q", "-c", path, "--standalone"], check=True, capture_output=True)
             command = [*java, "kafka.Kafka", path]
         self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        assert attacks.eventually(lambda: attacks.answer(lambda _: self.client().is_served(), None) == "True", 120), f"{name} does not start"
+        assert attacks.eventually(lambda: attacks.outcome_of(lambda _: self.client().is_served(), None) == "True", 120), f"{name} failed to start"
 
     def __enter__(self):
         return self
@@ -88,7 +89,7 @@ class Broker:
 
 
 def age(broker):
-    """Idle partitions, a trickle, journals that have gone round, topics and connections that have come and gone."""
+    """Ages a broker with idle partitions, a low-rate producer, journal wraparound, and topic and connection churn."""
     broker.client().create("idle", 500)
     trickle = broker.start_load("ageing", "SSL", f"produce --topic trickle --create 8 --rate 200 --batch-records 1 --duration {AGE_SECONDS} --warmup 0")
     end, number = time.monotonic() + AGE_SECONDS, 0
@@ -103,15 +104,15 @@ def age(broker):
 
 def wire_round(broker, listener, number):
     """MB/s and CPU-s/GB of produce, then of a fetch of the same records."""
-    topic, figures = f"{listener}-{number}", []
+    topic, measurements = f"{listener}-{number}", []
     produce = f"produce --topic {topic} --create 4 --record-bytes 1024 --batch-bytes 65536 --records {RECORDS} --warmup 0"
     for what, words, times in (("produce", produce, 1), ("fetch", f"consume --topic {topic} --from earliest --until-end --warmup 0", FETCHES)):
         names = [f"{broker.name}-{what}-{topic}-{turn}" for turn in range(times)]
         reports = [broker.start_load(name, listener, f"{words} --broker-pid {broker.process.pid}")() for name in names]
-        figures += [statistics.harmonic_mean(it["mb_per_s"] for it in reports), statistics.mean(it["broker_cpu"]["per_gb"] for it in reports)]
+        measurements += [statistics.harmonic_mean(it["mb_per_s"] for it in reports), statistics.mean(it["broker_cpu"]["per_gb"] for it in reports)]
     broker.client().delete(topic)
     time.sleep(1)
-    return figures
+    return measurements
 
 
 def compare_wire(folder):
@@ -119,12 +120,12 @@ def compare_wire(folder):
         age(ours)
         age(kafka)
         turns = [(broker, listener) for broker in (ours, kafka) for listener in broker.ports]
-        # The first round is for the JVM's compiler.
+        # The first round warms up the JVM.
         rounds = [[wire_round(*turn, number) for turn in turns] for number in range(ROUNDS + 1)][1:]
     medians = [[statistics.median(column) for column in zip(*of_turn)] for of_turn in zip(*rounds)]
-    for (broker, listener), figures in zip(turns, medians):
-        say("{} {}: produce {:.0f} MB/s, {:.2f} CPU-s/GB; fetch {:.0f} MB/s, {:.2f} CPU-s/GB".format(broker.name, listener, *figures))
-    say(f"CPU of a fetch under TLS to that without: corelog {medians[1][3] / medians[0][3]:.2f}, kafka {medians[3][3] / medians[2][3]:.2f}")
+    for (broker, listener), measurements in zip(turns, medians):
+        say("{} {}: produce {:.0f} MB/s, {:.2f} CPU-s/GB; fetch {:.0f} MB/s, {:.2f} CPU-s/GB".format(broker.name, listener, *measurements))
+    say(f"fetch CPU, ratio of TLS to plaintext: corelog {medians[1][3] / medians[0][3]:.2f}, kafka {medians[3][3] / medians[2][3]:.2f}")
 
 
 def handshakes(folder, certificate, resumes, count=1500):
@@ -136,7 +137,7 @@ def handshakes(folder, certificate, resumes, count=1500):
             assert client.is_served() and client.socket.session_reused == (session is not None)
             session = client.socket.session if resumes else None
         kind = "resumed" if resumes else f"full, {certificate}"
-        say(f"connections of TLS 1.3 with one request, {kind}: {count / (broker.cpu_s() - before):.0f} for each second of a core")
+        say(f"TLS 1.3 connections with one request, {kind}: {count / (broker.cpu_s() - before):.0f} per CPU second")
 
 
 def all_handshakes(folder):
@@ -145,7 +146,7 @@ def all_handshakes(folder):
 
 
 def authorisation(folder, topics=500, requests=400):
-    """Produce requests with one partition of each topic, an index that there is not: so nothing is done but to decide and to refuse."""
+    """Measures authorization cost by producing to a nonexistent partition of each topic, so that nothing is written."""
     def rule(number):
         name, pattern = (f"team-{number % topics}.orders", 3) if number % 2 else (f"team-{number % 2500}.", 4)
         return {"ResourceType": 2, "ResourceName": name, "ResourcePatternType": pattern, "Principal": f"User:u{number}", "Host": "*", "Operation": 4, "PermissionType": 3}
@@ -156,12 +157,12 @@ def authorisation(folder, topics=500, requests=400):
     with Broker(folder, "open") as plain, Broker(folder, "guarded", **guard) as guarded:
         clients = {broker: broker.client() for broker in (plain, guarded)}
         for client in clients.values():
-            client.ask("CreateTopics", 7, {"Topics": [{"Name": name, "NumPartitions": 1, "ReplicationFactor": 1} for name in names], "timeoutMs": 30000})
+            client.request("CreateTopics", 7, {"Topics": [{"Name": name, "NumPartitions": 1, "ReplicationFactor": 1} for name in names], "timeoutMs": 30000})
         own = {**rule(0), "ResourceName": "team-", "Principal": "User:ANONYMOUS"}
-        clients[guarded].ask("CreateAcls", 3, {"Creations": [own, *map(rule, range(9_999))]})
+        clients[guarded].request("CreateAcls", 3, {"Creations": [own, *map(rule, range(9_999))]})
 
         def cost(broker, is_new):
-            assert {it["PartitionResponses"][0]["ErrorCode"] for it in clients[broker].ask(*wire.PRODUCE, body)["Responses"]} == {3}
+            assert {it["PartitionResponses"][0]["ErrorCode"] for it in clients[broker].request(*wire.PRODUCE, body)["Responses"]} == {3}
             before = broker.cpu_s()
             for _ in range(requests):
                 client = broker.client() if is_new else clients[broker]
@@ -169,7 +170,7 @@ def authorisation(folder, topics=500, requests=400):
                 client.receive()
             return (broker.cpu_s() - before) * 1e9 / requests / topics
 
-        for is_new, when in ((False, "as a producer goes on"), (True, "at a connection's first request")):
+        for is_new, when in ((False, "on later requests"), (True, "at a connection's first request")):
             more = statistics.median(cost(guarded, is_new) - cost(plain, is_new) for _ in range(7))
             say(f"10 000 ACLs, {when}: {more:.0f} ns more for each partition than without an authorizer")
 
@@ -183,7 +184,7 @@ def flood(folder):
             is_flooded, sockets = number % 2 == 1, []
             result = broker.start_load(f"flood-{number}", "SSL", "produce --topic calm --rate 5000 --batch-records 5 --duration 8 --warmup 1")
             time.sleep(1)
-            # Over five of the eight seconds, so that the flooder leaves loadgen its core.
+            # Spread the flood over five of the eight seconds, so that it does not starve loadgen of CPU.
             for count in range(attacks.FLOOD * is_flooded):
                 sockets.append(socket.create_connection(("127.0.0.1", broker.ports["SSL"])))
                 sockets[-1].sendall(hello)
@@ -192,8 +193,8 @@ def flood(folder):
             sockets.clear()
             time.sleep(1)
         calm, flooded = (statistics.median(p99[it]) for it in (False, True))
-        most = lab.status_mib(broker.process.pid, "VmHWM")
-        say(f"{attacks.FLOOD} half-open handshakes: a producer's p99 {flooded:.2f} ms, without {calm:.2f} ({flooded / calm:.2f} times); {most} MiB of 1024")
+        maximum = lab.status_mib(broker.process.pid, "VmHWM")
+        say(f"{attacks.FLOOD} half-open handshakes: a producer's p99 {flooded:.2f} ms, without {calm:.2f} ({flooded / calm:.2f} times); {maximum} MiB of 1024")
 
 
 def main():

@@ -1,4 +1,4 @@
-"""A broker with every kind of listener, the keys that it believes and some that it does not, and a client that can misbehave."""
+"""Test fixtures: a broker with every listener type, trusted and untrusted keys, and a client that can misbehave."""
 
 import base64
 import datetime
@@ -38,7 +38,7 @@ def free_port():
 
 
 class Certificate:
-    """With its key, as NAME.pem in `folder`. Without an issuer it signs itself."""
+    """A certificate and its key, stored as NAME.pem in `folder`. Self-signed if there is no issuer."""
 
     def __init__(self, folder, name, issuer=None, ca=False, days=(-1, 30), usage=None, subject=None, key=None, password=None, more=()):
         self.key, self.path = key or ec.generate_private_key(ec.SECP256R1()), str(folder / f"{name}.pem")
@@ -58,7 +58,7 @@ class Certificate:
 
 
 class Issuer:
-    """Who signs tokens: with the keys `rsa`, `ec` and `ed`, which are published, and `weak`, which is too."""
+    """An OAuth token issuer. It publishes the keys `rsa`, `ec` and `ed`, and the undersized key `weak`."""
 
     def __init__(self, path):
         self.keys = {"rsa": rsa.generate_private_key(65537, 2048), "ec": ec.generate_private_key(ec.SECP256R1()),
@@ -77,7 +77,7 @@ class Issuer:
         return {"kty": "RSA", "kid": name, "alg": "RS256", "n": b64(numbers.n.to_bytes(public.key_size // 8, "big")), "e": "AQAB"}
 
     def token(self, key="rsa", alg=None, header=(), sign=None, **claims):
-        """A claim or a field of the header that is None is left out."""
+        """Builds a signed token. Claims and header fields set to None are omitted."""
         now, alg = int(time.time()), alg or {"ec": "ES256", "ed": "EdDSA"}.get(key, "RS256")
         claims = {"sub": "alice", "iss": "issuer", "aud": "corelog", "iat": now - 5, "exp": now + 300, **claims}
         parts = ({"alg": alg, "kid": key, **dict(header)}, claims)
@@ -92,7 +92,7 @@ class Issuer:
 
 
 class Lab:
-    """One node of a cluster of one. PLAINTEXT is the operator's: ANONYMOUS may do everything there."""
+    """A one-node cluster. The PLAINTEXT listener is for test setup: ANONYMOUS has all permissions there."""
 
     def __init__(self, folder):
         self.folder, self.ca = folder, Certificate(folder, "ca", ca=True)
@@ -129,20 +129,20 @@ class Lab:
         return (self.folder / name).read_text()
 
     def held(self):
-        """MiB of memory, and descriptors."""
+        """Returns the memory in MiB and the number of descriptors."""
         return status_mib(self.process.pid, "VmRSS"), len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
     def forget_peak(self):
         Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
 
     def sockets(self):
-        """Files come and go by themselves."""
+        """Counts only sockets, because the number of open files varies on its own."""
         return sum("socket:" in os.path.realpath(path) for path in Path(f"/proc/{self.process.pid}/fd").iterdir())
 
-    def context(self, certificate=None, most=None):
+    def context(self, certificate=None, maximum=None):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self.folder / "trusted.pem")
-        context.maximum_version = most or context.maximum_version
+        context.maximum_version = maximum or context.maximum_version
         if certificate:
             context.load_cert_chain(certificate.path)
         return context
@@ -169,11 +169,11 @@ class Client(wire.Client):
         return self
 
     def handshake(self, mechanism, version=1):
-        return self.ask("SaslHandshake", version, {"Mechanism": mechanism})["ErrorCode"]
+        return self.request("SaslHandshake", version, {"Mechanism": mechanism})["ErrorCode"]
 
     def token(self, data):
-        """The code; the whole answer is kept as `last`."""
-        self.last = self.ask("SaslAuthenticate", 2, {"AuthBytes": data})
+        """Returns the error code and stores the full response in `last`."""
+        self.last = self.request("SaslAuthenticate", 2, {"AuthBytes": data})
         return self.last["ErrorCode"]
 
     def begin(self, mechanism, data):
@@ -186,13 +186,13 @@ class Client(wire.Client):
         return self.begin("OAUTHBEARER", f"n,,\1auth=Bearer {token}\1\1".encode()) or (self.token(b"\1") if self.last["AuthBytes"] else 0)
 
     def scram_last(self, name, password, extension=""):
-        """Has the challenge, and gives the final message."""
+        """Obtains the server's challenge and returns the client's final message."""
         first = f"n={name},r=nonce{extension}"
         assert self.begin("SCRAM-SHA-256", f"n,,{first}".encode()) == 0
         challenge = self.last["AuthBytes"].decode()
-        told = dict(part.split("=", 1) for part in challenge.split(","))
-        salted = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(told["s"]), int(told["i"]))
-        key, signed = hmac.digest(salted, b"Client Key", "sha256"), f"c=biws,r={told['r']}"
+        reported = dict(part.split("=", 1) for part in challenge.split(","))
+        salted = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(reported["s"]), int(reported["i"]))
+        key, signed = hmac.digest(salted, b"Client Key", "sha256"), f"c=biws,r={reported['r']}"
         signature = hmac.digest(hashlib.sha256(key).digest(), f"{first},{challenge},{signed}".encode(), "sha256")
         return f"{signed},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature))).decode()}".encode()
 
@@ -201,12 +201,12 @@ class Client(wire.Client):
 
     def is_served(self):
         try:
-            return bool(self.ask("Metadata", 9, {"Topics": []})["Brokers"])
+            return bool(self.request("Metadata", 9, {"Topics": []})["Brokers"])
         except (EOFError, ConnectionError, ssl.SSLError):
             return False
 
     def end(self):
-        """Waits for the end of the connection, without asking anything."""
+        """Waits for the broker to close the connection, without sending anything."""
         while self.socket.recv(1 << 16):
             pass
         raise EOFError

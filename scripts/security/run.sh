@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# An outsider's attacks on a running broker, and what security costs.
-#   scripts/security/run.sh [REGEX]      the attacks, or those whose names match: for each the answer, and what is held afterwards
+# Attacks a running broker, or measures the cost of its security features.
+#   scripts/security/run.sh [REGEX]   run all attacks, or those whose names match
 #   scripts/security/run.sh --bench DIR [wire handshakes acls flood]
-#                                        TLS beside plaintext and beside Kafka, handshakes, ACLs and a flood; into DIR
-#   BROKER   the broker; default: this repository's, release before debug. loadgen is beside it
-#   ROUNDS, AGE_SECONDS   of the wire and the flood (3), and how long their brokers live under mixed load before (30)
-#   FLOOD    connections of each flood (10000); 0 leaves the floods out
+#                                     benchmark TLS, handshakes, ACLs and a connection flood; write results to DIR
+#   BROKER       broker binary (the release build, else the debug build); loadgen must be in the same directory
+#   ROUNDS       rounds of the `wire` and `flood` benchmarks (3)
+#   AGE_SECONDS  duration of the mixed load that precedes those benchmarks (30)
+#   FLOOD        connections per flood (10000); 0 omits the floods
 set -euo pipefail
 HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd); TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 [ -n "${BROKER:-}" ] || for BROKER in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BROKER" ] || break; done

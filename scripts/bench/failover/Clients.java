@@ -13,14 +13,15 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Kafka's own clients with their default settings, for run.py: a producer, groups that commit, and transactions.
+ * Java clients with default settings, driven by run.py: a producer, committing groups and transactional producers.
  *
- * <p>Arguments: bootstrap, topic, partitions, groups (and as many transactional ids), offsets to commit first. It says "ready". Each
- * line that it reads is the time of a fault, in nanoseconds of the monotonic clock. From then on it says "KIND NUMBER SECONDS" for the
- * first success of each partition, group and id that was begun after it; and "error WHAT" whenever one reaches it.
+ * <p>Arguments: bootstrap address, topic, partitions, number of groups (and of transactional ids), offsets to commit
+ * first. Prints "ready" after setup. Each input line is the time of a fault, in monotonic nanoseconds. The program then
+ * prints "KIND NUMBER SECONDS" for the first successful operation begun after the fault on each partition, group and
+ * id. It prints "error MESSAGE" for every error that reaches the application.
  */
 public class Clients {
-    record Watch(long since, Set<String> told) {}
+    record Watch(long since, Set<String> reported) {}
 
     interface Step {
         void take(long number) throws Exception;
@@ -54,7 +55,7 @@ public class Clients {
             long begun = System.nanoTime();
             for (int partition = 0; partition < partitions; partition++) {
                 String name = "produce " + partition;
-                producer.send(new ProducerRecord<>(topic, partition, null, new byte[100]), (told, error) -> done(name, begun, error));
+                producer.send(new ProducerRecord<>(topic, partition, null, new byte[100]), (metadata, error) -> done(name, begun, error));
             }
         });
         System.out.println("ready");
@@ -69,7 +70,7 @@ public class Clients {
         return new KafkaProducer<>(settings, new ByteArraySerializer(), new ByteArraySerializer());
     }
 
-    /** Ages the group's partition of the offsets topic. */
+    /** Fills the group's partition of the offsets topic with commits. */
     static void commitMany(KafkaConsumer<?, ?> consumer, String topic, int partitions, long count) {
         for (long offset = 0; offset * partitions < count; offset++) {
             Map<TopicPartition, OffsetAndMetadata> offsets = new HashMap<>();
@@ -80,7 +81,7 @@ public class Clients {
         }
     }
 
-    /** Takes the step again and again on a thread of its own; one with a name is timed. */
+    /** Repeats the step on its own thread. Named steps are timed. */
     static void repeat(String name, Step step) {
         new Thread(() -> {
             for (long number = 0; ; number++) {
@@ -101,7 +102,7 @@ public class Clients {
         Watch now = watch;
         if (error != null) {
             System.out.println("error " + name + ": " + error.toString().replace('\n', ' '));
-        } else if (begun >= now.since() && now.told().add(name)) {
+        } else if (begun >= now.since() && now.reported().add(name)) {
             System.out.println(name + " " + (System.nanoTime() - now.since()) / 1e9);
         }
     }

@@ -1,14 +1,15 @@
-"""Failover as clients with their default settings see it: librdkafka's producer, and Clients.java. Run through failover.sh.
+"""Measures failover as seen by librdkafka's producer and by Clients.java. Run it through failover.sh.
 
-Every partition of one topic (three replicas, min.insync.replicas=2) is sent a record twenty times a second. When the cluster has been
-whole for a while, a node is killed, or paused for longer than its lease; every third is the active controller. For each partition
-that it led the time counts from the signal to the first acknowledgement of a record that was sent after it. Groups
-and transactions count with the slowest of each fault; before the first, --commits offsets are committed.
+Each partition of one topic (three replicas, min.insync.replicas=2) receives 20 records per second. Once the cluster has
+been healthy for a while, a node is killed, or paused for longer than its lease. Every third fault hits the active
+controller. For each partition that the node led, the time runs from the signal to the first acknowledgement of a record
+sent after it. For groups and transactions, the slowest one per fault counts. Before the first fault, --commits offsets
+are committed.
 
-Nothing tells a client that its broker stands still: by default it waits for it for a minute. For pauses give it less patience,
---set socket.timeout.ms=500 --set request.timeout.ms=500, and have it look for new leaders, --set topic.metadata.refresh.interval.ms=250:
-without that librdkafka 2.16 now and then forgets the leaders that it has just been told, for up to a second. Java's clients keep theirs, and are only watched for errors.
-The partitions of others show what the cluster itself takes.
+By default a client waits a minute for a paused broker. To measure pauses, use --set socket.timeout.ms=500 --set
+request.timeout.ms=500 --set topic.metadata.refresh.interval.ms=250. Without the last setting, librdkafka 2.16 sometimes
+loses the new leaders for up to a second. The Java clients keep their defaults and are only checked for errors during
+pauses. Partitions led by other nodes show the delay caused by the cluster itself.
 """
 
 import argparse
@@ -30,7 +31,7 @@ TOPIC, PARTITIONS, INTERVAL = "failover", 240, 0.05
 GROUPS = 6
 LEASE = 2.0
 PAUSE = LEASE + 4
-PATIENCE = 60
+TIMEOUT = 60
 
 
 def cluster(*words):
@@ -43,18 +44,18 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         self.producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0, **settings})
         self.errors, self.acknowledged = [], 0
-        # The time of the signal, and the first acknowledgement since of each partition.
+        # The time of the last fault, and each partition's first acknowledgement after it.
         self.watch = (math.inf, {})
 
     def run(self):
         while True:
             sent = time.monotonic()
             for partition in range(PARTITIONS):
-                self.producer.produce(TOPIC, b"x" * 100, partition=partition, on_delivery=lambda *told, sent=sent: self.told(sent, *told))
+                self.producer.produce(TOPIC, b"x" * 100, partition=partition, on_delivery=lambda *reported, sent=sent: self.reported(sent, *reported))
             while (left := sent + INTERVAL - time.monotonic()) > 0:
                 self.producer.poll(left)
 
-    def told(self, sent, error, message):
+    def reported(self, sent, error, message):
         since, firsts = self.watch
         if error:
             return self.errors.append(str(error))
@@ -70,8 +71,8 @@ class Java(threading.Thread):
         arguments = [os.path.join(HERE, "Clients.java"), bootstrap, TOPIC, PARTITIONS, GROUPS, commits]
         self.process = subprocess.Popen([*java, *map(str, arguments)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.errors, self.firsts = [], {}
-        if (said := self.process.stdout.readline()) != "ready\n":
-            sys.exit(f"failover: Clients.java has not begun: {said}")
+        if (printed := self.process.stdout.readline()) != "ready\n":
+            sys.exit(f"failover: Clients.java failed to start: {printed}")
 
     def watch(self, since):
         self.firsts = {}
@@ -87,29 +88,29 @@ class Java(threading.Thread):
                 self.firsts[kind, int(number)] = round(float(rest), 3)
 
 
-def wait_for(what, has_come):
-    deadline = time.monotonic() + PATIENCE
-    while not (result := has_come()):
+def wait_for(what, has_arrived):
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := has_arrived()):
         if time.monotonic() > deadline:
-            sys.exit(f"failover: {what} has not come in {PATIENCE} s")
+            sys.exit(f"failover: timed out waiting for {what} after {TIMEOUT} s")
         time.sleep(0.1)
     return result
 
 
-def whole(bootstrap):
+def healthy(bootstrap):
     asked = subprocess.run([os.environ["BROKER"], "cluster", "status", "--json", "-b", bootstrap], capture_output=True)
     status = json.loads(asked.stdout) if asked.returncode == 0 else None
-    is_whole = status and status["controller"] is not None and not status["unhealthy_partitions"]
-    return status if is_whole and all(node["state"] == "up" for node in status["nodes"]) else None
+    is_healthy = status and status["controller"] is not None and not status["unhealthy_partitions"]
+    return status if is_healthy and all(node["state"] == "up" for node in status["nodes"]) else None
 
 
-def strike(kind, of_controller, bootstrap, admin, load, java, calm):
+def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     admin.elect_leaders(ElectionType.PREFERRED).result()
-    # librdkafka looks at its timeouts once a second: faults are to fall anywhere in between.
+    # librdkafka checks its timeouts once per second. Spread the faults over that interval.
     time.sleep(calm + random.random())
-    status = wait_for("a whole cluster", lambda: whole(bootstrap))
+    status = wait_for("a healthy cluster", lambda: healthy(bootstrap))
     victim = status["controller"] if of_controller else (status["controller"] + 1) % 3
-    partitions = admin.list_topics(TOPIC, timeout=PATIENCE).topics[TOPIC].partitions
+    partitions = admin.list_topics(TOPIC, timeout=TIMEOUT).topics[TOPIC].partitions
     led, pid, firsts = [number for number, it in partitions.items() if it.leader == victim], int(cluster("pid", victim)), {}
     os.kill(pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     load.watch = (time.monotonic(), firsts)
@@ -118,12 +119,12 @@ def strike(kind, of_controller, bootstrap, admin, load, java, calm):
         time.sleep(PAUSE)
         os.kill(pid, signal.SIGCONT)
     wait_for("an acknowledgement of each partition", lambda: len(firsts) == PARTITIONS)
-    wait_for("an answer to each of Java's clients", lambda: len(java.firsts) == PARTITIONS + 2 * GROUPS)
+    wait_for("a response to each Java client", lambda: len(java.firsts) == PARTITIONS + 2 * GROUPS)
     back = time.monotonic()
     if kind == "kill":
         cluster("kill", victim)
         cluster("launch", victim)
-    wait_for("a whole cluster", lambda: whole(bootstrap))
+    wait_for("a healthy cluster", lambda: healthy(bootstrap))
     return {
         "kind": kind,
         "of_controller": of_controller,
@@ -131,12 +132,12 @@ def strike(kind, of_controller, bootstrap, admin, load, java, calm):
         "led_java": sorted(java.firsts["produce", number] for number in led),
         **{f"{kind}s": sorted(java.firsts[kind, number] for number in range(GROUPS)) for kind in ("group", "transaction")},
         "others_worst": round(max(first for number, first in firsts.items() if number not in led), 3),
-        "whole_again": round(time.monotonic() - back, 3),
+        "healthy_again": round(time.monotonic() - back, 3),
     }
 
 
-def judge(name, samples, goals):
-    """Prints the quantiles, each with its goal; gives whether all are met."""
+def evaluate(name, samples, goals):
+    """Prints each quantile and its goal. Returns True if all goals are met."""
     samples, words, are_met = sorted(samples), [], True
     for quantile, goal in goals.items() if samples else ():
         value = samples[math.ceil(len(samples) * quantile / 100) - 1]
@@ -151,10 +152,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=9)
     parser.add_argument("--pauses", type=int, default=3)
-    parser.add_argument("--calm", type=float, default=10, help="seconds for which all is whole before each")
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="of librdkafka's producer")
+    parser.add_argument("--calm", type=float, default=10, help="seconds that the cluster must be healthy before each fault")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="setting for the librdkafka producer")
     parser.add_argument("--commits", type=int, default=4_000_000)
-    parser.add_argument("--out", help="file for every figure, a JSON object for each fault")
+    parser.add_argument("--out", help="output file, with one JSON object per fault")
     options = parser.parse_args()
     bootstrap = cluster("bootstrap")
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
@@ -165,24 +166,24 @@ def main():
     load.start()
     with open(options.out or os.devnull, "w") as out:
         for number, kind in enumerate(["kill"] * options.kills + ["pause"] * options.pauses):
-            faults.append(strike(kind, number % 3 == 2, bootstrap, admin, load, java, options.calm))
+            faults.append(inject_fault(kind, number % 3 == 2, bootstrap, admin, load, java, options.calm))
             print(json.dumps(faults[-1]), file=out, flush=True)
     kills, pauses = ([fault for fault in faults if fault["kind"] == kind] for kind in ("kill", "pause"))
     led = lambda faults, whose="led": [first for fault in faults for first in fault[whose]]
     verdicts = [
-        judge("kill -9", led(kills), {50: 0.5, 99: 1.5}),
-        judge("kill -9 of the controller", led(fault for fault in kills if fault["of_controller"]), {50: 0.7, 99: None}),
-        judge("kill -9, Java", led(kills, "led_java"), {50: 0.5, 99: 1.5}),
-        judge("kill -9, the slowest group", [fault["groups"][-1] for fault in kills], {50: None, 99: 2.5}),
-        judge("kill -9, the slowest transaction", [fault["transactions"][-1] for fault in kills], {50: None, 99: 2.5}),
-        judge("SIGSTOP", led(pauses), {50: None, 99: LEASE + 1}),
-        judge("SIGSTOP, the slowest partition that another led", [fault["others_worst"] for fault in pauses], {50: None, 100: None}),
-        judge("whole again", [fault["whole_again"] for fault in faults], {50: None, 100: 5}),
+        evaluate("kill -9", led(kills), {50: 0.5, 99: 1.5}),
+        evaluate("kill -9 of the controller", led(fault for fault in kills if fault["of_controller"]), {50: 0.7, 99: None}),
+        evaluate("kill -9, Java", led(kills, "led_java"), {50: 0.5, 99: 1.5}),
+        evaluate("kill -9, the slowest group", [fault["groups"][-1] for fault in kills], {50: None, 99: 2.5}),
+        evaluate("kill -9, the slowest transaction", [fault["transactions"][-1] for fault in kills], {50: None, 99: 2.5}),
+        evaluate("SIGSTOP", led(pauses), {50: None, 99: LEASE + 1}),
+        evaluate("SIGSTOP, the slowest partition led by another node", [fault["others_worst"] for fault in pauses], {50: None, 100: None}),
+        evaluate("healthy again", [fault["healthy_again"] for fault in faults], {50: None, 100: 5}),
     ]
     errors = load.errors + java.errors
     print(f"{load.acknowledged} records acknowledged to librdkafka, {len(errors)} errors reached an application {sorted(set(errors))}")
     sys.stdout.flush()
-    # The client would wait for its last records.
+    # Skip normal cleanup, in which the client would wait for its pending records.
     os._exit(0 if all(verdicts) and not errors else 1)
 
 

@@ -1,4 +1,4 @@
-// The brokers' processes, with the same settings for groups.
+// Starts and stops the brokers, with identical group settings.
 package main
 
 import (
@@ -25,10 +25,10 @@ type broker struct {
 
 func (b *broker) address() string { return fmt.Sprintf("127.0.0.1:%d", b.port) }
 
-// consumerHeartbeat is group.consumer.heartbeat.interval.ms, Kafka's default: with KIP-848 it is the broker's to say.
+// consumerHeartbeat is Kafka's default group.consumer.heartbeat.interval.ms. With KIP-848, the broker sets the interval.
 const consumerHeartbeat = 5 * time.Second
 
-// groupSettings are Kafka's defaults, but for the session timeout: each kill has to wait for it.
+// groupSettings are Kafka's defaults, except for a shorter session timeout, which every kill must wait for.
 func groupSettings() []string {
 	session := strconv.FormatInt(opt.session.Milliseconds(), 10)
 	return []string{
@@ -109,10 +109,10 @@ func (b *broker) start() error {
 	defer log.Close()
 	b.process = exec.Command(words[0], words[1:]...)
 	b.process.Stdout, b.process.Stderr = log, log
-	// A signal from the terminal is for us; ours is for the brokers.
+	// Keep terminal signals away from the brokers; this program stops them itself.
 	b.process.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if err := b.process.Start(); err != nil {
-		return fmt.Errorf("%s does not start: %v", b.name, err)
+		return fmt.Errorf("%s failed to start: %v", b.name, err)
 	}
 	b.ended = make(chan struct{})
 	go func() {
@@ -122,7 +122,7 @@ func (b *broker) start() error {
 	for range 300 {
 		select {
 		case <-b.ended:
-			return fmt.Errorf("%s ended at its start:\n%s", b.name, b.log())
+			return fmt.Errorf("%s exited during startup:\n%s", b.name, b.log())
 		case <-time.After(200 * time.Millisecond):
 		}
 		if connection, err := net.DialTimeout("tcp", b.address(), time.Second); err == nil {
@@ -130,7 +130,7 @@ func (b *broker) start() error {
 			return nil
 		}
 	}
-	return fmt.Errorf("%s does not listen within a minute:\n%s", b.name, b.log())
+	return fmt.Errorf("%s is not listening after a minute:\n%s", b.name, b.log())
 }
 
 func (b *broker) log() []byte {

@@ -1,4 +1,4 @@
-// What is to be said about one event of a group's life.
+// Measurements of one membership change.
 package main
 
 import (
@@ -11,31 +11,31 @@ import (
 	"time"
 )
 
-// event is what a group had to cope with, and how it did. Times are in seconds from the event on, pauses in milliseconds.
+// event is a membership change and its effects. Times are in seconds since the event, pauses in milliseconds.
 type event struct {
 	Number int    `json:"number"`
 	Kind   string `json:"kind"`
 	Stable bool   `json:"stable"`
-	// Until the last change of anybody's partitions.
+	// Time until the last assignment change.
 	Seconds float64 `json:"seconds"`
-	// That, less what was left of the killed member's session.
+	// Seconds minus the remaining session time of the killed member.
 	Beyond *float64 `json:"seconds_beyond_session,omitempty"`
-	// Partitions that changed hands, and that stayed.
+	// Numbers of partitions that changed owner and that kept their owner.
 	Moved int `json:"moved"`
 	Kept  int `json:"kept"`
-	// Members that had to give up a partition which they had again in the end.
+	// Members that had a partition revoked and then reassigned to them.
 	Stopped int `json:"members_stopped"`
-	// The longest that a record waited to be read: of partitions that stayed, of those that moved, and of any
-	// between the last change and the next event.
+	// Longest record delay: in kept partitions, in moved partitions, and in any partition between the last change and the
+	// next event.
 	KeptPause  float64 `json:"kept_pause_ms"`
 	MovedPause float64 `json:"moved_pause_ms"`
 	QuietPause float64 `json:"quiet_pause_ms"`
-	// How often a partition was given to a member while another had it.
+	// Number of times a partition was assigned while another member still owned it.
 	Doubled int `json:"doubled"`
-	// Of the broker, in seconds; and of others than the brokers and this program, as a share of the machine.
+	// The broker's CPU seconds, and the share of the machine used by unrelated processes.
 	Processor float64 `json:"broker_cpu_s"`
 	Others    float64 `json:"others_busy"`
-	// Milliseconds from the event on, and how many partitions a member got or lost then.
+	// Milliseconds since the event, and the number of partitions that a member gained or lost at that time.
 	Changes [][2]int64 `json:"changes"`
 
 	lastSign time.Duration
@@ -43,7 +43,7 @@ type event struct {
 
 func milliseconds(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 
-func (e *event) judge(l *ledger, before mark, last time.Duration) {
+func (e *event) measure(l *ledger, before mark, last time.Duration) {
 	changes, reads := l.since(before)
 	after := l.mark()
 	e.Doubled, l.doubled = l.doubled, 0
@@ -73,7 +73,7 @@ func (e *event) judge(l *ledger, before mark, last time.Duration) {
 		e.Changes = append(e.Changes, [2]int64{(c.at - before.at).Milliseconds(), count})
 	}
 	e.Stopped = len(stopped)
-	// What a broker does right after the last change is still the event's.
+	// Delays just after the last change still count toward the event.
 	calm := last + opt.quiet/3
 	for _, r := range reads {
 		late := milliseconds(r.late)
@@ -89,7 +89,7 @@ func (e *event) judge(l *ledger, before mark, last time.Duration) {
 	}
 }
 
-func (e *event) line(t *turn) string {
+func (e *event) line(t *trial) string {
 	text := fmt.Sprintf("%-11s %-7s round %d  %-5s %6.2f s", t.protocol, t.broker.name, t.round, e.Kind, e.Seconds)
 	if e.Beyond != nil {
 		text += fmt.Sprintf(" (%+.2f s beyond the session)", *e.Beyond)
@@ -106,19 +106,19 @@ func (e *event) line(t *turn) string {
 	return text
 }
 
-// --- processor time ---------------------------------------------------------------------------------------------------
+// --- CPU time ---
 
-// ticksPerSecond is what Linux counts processor time in, on every architecture that it tells programs about.
+// ticksPerSecond is USER_HZ, the unit of CPU times in /proc.
 const ticksPerSecond = 100
 
-// processor is processor time so far, in seconds.
-type processor struct {
+// cpuTimes holds cumulative CPU times in seconds.
+type cpuTimes struct {
 	at                    time.Duration
 	machine, ours, broker float64
 }
 
-func (b *broker) processor() processor {
-	p := processor{at: now(), machine: machineBusy(), broker: processBusy(b.process.Process.Pid)}
+func (b *broker) cpuTimes() cpuTimes {
+	p := cpuTimes{at: now(), machine: machineBusy(), broker: processBusy(b.process.Process.Pid)}
 	p.ours = processBusy(os.Getpid())
 	for _, other := range running {
 		p.ours += processBusy(other.process.Process.Pid)
@@ -126,7 +126,7 @@ func (b *broker) processor() processor {
 	return p
 }
 
-func (e *event) judgeProcessor(from, to processor) {
+func (e *event) measureCPU(from, to cpuTimes) {
 	e.Processor = to.broker - from.broker
 	others := (to.machine - from.machine) - (to.ours - from.ours)
 	e.Others = max(0, others) / (to.at - from.at).Seconds() / float64(processors())
@@ -140,7 +140,7 @@ func numbers(words []string) []float64 {
 	return all
 }
 
-// machineBusy leaves out idle, waiting for the disk, and what is counted twice.
+// machineBusy excludes idle time, I/O wait, and guest time, which is already part of user time.
 func machineBusy() float64 {
 	text, _ := os.ReadFile("/proc/stat")
 	line, _, _ := strings.Cut(string(text), "\n")
@@ -150,7 +150,7 @@ func machineBusy() float64 {
 
 func processBusy(pid int) float64 {
 	text, _ := os.ReadFile(filepath.Join("/proc", strconv.Itoa(pid), "stat"))
-	// The command's name may hold anything, but for a last parenthesis.
+	// The command name can contain any character, so parse from the last parenthesis.
 	fields := strings.Fields(string(text[strings.LastIndexByte(string(text), ')')+1:]))
 	if len(fields) < 13 {
 		return 0

@@ -1,4 +1,4 @@
-// Who has which partition, and when each record was read.
+// Tracks partition ownership and the time at which each record was read.
 package main
 
 import (
@@ -9,10 +9,10 @@ import (
 
 var origin = time.Now()
 
-// now is the one clock of this program: monotonic, the same for all members and for the producer.
+// now is the monotonic clock shared by all members and the producer.
 func now() time.Duration { return time.Since(origin) }
 
-// change is a member's being told of partitions that it has from now on, or no longer.
+// change records that a member gained or lost partitions.
 type change struct {
 	at         time.Duration
 	member     int
@@ -20,21 +20,21 @@ type change struct {
 	partitions []int32
 }
 
-// read is the first reading of a record.
+// read is the first delivery of a record.
 type read struct {
 	at        time.Duration
-	late      time.Duration // since it was sent
+	late      time.Duration // time since the record was sent
 	partition int32
 }
 
 type ledger struct {
 	mu      sync.Mutex
-	owners  [][]int // of each partition
+	owners  [][]int // indexed by partition
 	gone    map[int]bool
-	next    []int64 // of each partition, the first offset that nobody has read
+	next    []int64 // first unread offset of each partition
 	changes []change
 	reads   []read
-	doubled int // how often a partition was given to a member while another had it
+	doubled int // assignments of a partition that another member still owned
 	errors  map[string]int
 }
 
@@ -60,7 +60,7 @@ func (l *ledger) note(member int, gained bool, partitions []int32) {
 	}
 }
 
-// vanish has a member own nothing, whatever it goes on to believe.
+// vanish removes all ownership from a killed member, regardless of its client's state.
 func (l *ledger) vanish(member int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -85,7 +85,7 @@ func (l *ledger) noteError(err error) {
 	l.errors[err.Error()]++
 }
 
-// mark is a place in the ledger.
+// mark is a position in the ledger.
 type mark struct {
 	at             time.Duration
 	owners         []int // -1 for none, or for more than one
@@ -109,8 +109,8 @@ func (l *ledger) soleOwners() []int {
 	return owners
 }
 
-// settled tells whether each partition has one owner and each of the members, and nobody else, has a partition; and
-// when the last change was.
+// settled reports whether each partition has one owner and exactly the given members own partitions. It also returns
+// the time of the last change.
 func (l *ledger) settled(members []int) (bool, time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -1,5 +1,4 @@
-// The body of rebalance.sh, which see: starts both brokers, then has a group live on each of them in turn, and
-// writes what became of it.
+// Implements rebalance.sh: starts both brokers, runs trials on each in alternation, and writes the results.
 package main
 
 import (
@@ -14,11 +13,11 @@ import (
 	"time"
 )
 
-// options are the settings of a run; rebalance.sh says what they are for.
+// options are the settings of a run, documented in rebalance.sh.
 type options struct {
 	corelog, libs, out, data, commit, hold    string
 	members, partitions, rounds, events, nice int
-	session, quiet, patience                  time.Duration
+	session, quiet, timeout                   time.Duration
 	protocols                                 []string
 }
 
@@ -32,26 +31,26 @@ func seconds(name string, fallback int, usage string) func() time.Duration {
 func parse() {
 	flag.StringVar(&opt.corelog, "corelog", "", "the broker's binary")
 	flag.StringVar(&opt.libs, "kafka-libs", "", "folder of Kafka's jars")
-	flag.StringVar(&opt.out, "out", "", "where results go")
-	flag.StringVar(&opt.data, "data", "", "where the brokers' data goes")
-	flag.StringVar(&opt.commit, "commit", "?", "the commit that the binary is of")
-	flag.StringVar(&opt.hold, "hold", "", "no turn begins while this file exists")
+	flag.StringVar(&opt.out, "out", "", "results directory")
+	flag.StringVar(&opt.data, "data", "", "directory for broker data")
+	flag.StringVar(&opt.commit, "commit", "?", "commit of the binary")
+	flag.StringVar(&opt.hold, "hold", "", "pause between trials while this file exists")
 	flag.IntVar(&opt.members, "members", 200, "members of the group")
 	flag.IntVar(&opt.partitions, "partitions", 400, "partitions of the topic")
-	flag.IntVar(&opt.rounds, "rounds", 3, "turns of each broker with each protocol")
-	flag.IntVar(&opt.events, "events", 3, "joins, leaves and kills in each turn")
-	flag.IntVar(&opt.nice, "nice", 0, "the nice level that this runs with; only noted")
+	flag.IntVar(&opt.rounds, "rounds", 3, "trials per broker and protocol")
+	flag.IntVar(&opt.events, "events", 3, "joins, leaves and kills per trial")
+	flag.IntVar(&opt.nice, "nice", 0, "nice level to record in the report")
 	session := seconds("session", 10, "session timeout")
-	quiet := seconds("quiet", 7, "without a change until the group counts as stable")
-	patience := seconds("patience", 120, "until a group counts as never getting stable")
-	brokers := flag.String("brokers", "corelog kafka", "which brokers, in which order")
-	names := flag.String("protocols", strings.Join(protocolNames(), " "), "which protocols")
+	quiet := seconds("quiet", 7, "time without a change until the group counts as stable")
+	timeout := seconds("timeout", 120, "maximum time for a group to become stable")
+	brokers := flag.String("brokers", "corelog kafka", "brokers to run, in order")
+	names := flag.String("protocols", strings.Join(protocolNames(), " "), "protocols to run")
 	flag.Parse()
-	opt.session, opt.quiet, opt.patience = session(), quiet(), patience()
+	opt.session, opt.quiet, opt.timeout = session(), quiet(), timeout()
 	opt.protocols = strings.Fields(*names)
 	for _, name := range opt.protocols {
 		if _, known := protocols[name]; !known {
-			fail("there is no protocol %s; there are %s", name, strings.Join(protocolNames(), " "))
+			fail("unknown protocol %s; expected one of: %s", name, strings.Join(protocolNames(), " "))
 		}
 	}
 	for _, name := range strings.Fields(*brokers) {
@@ -61,15 +60,15 @@ func parse() {
 		case "kafka":
 			running = append(running, kafka())
 		default:
-			fail("there is no broker %s; there are corelog and kafka", name)
+			fail("unknown broker %s; expected corelog or kafka", name)
 		}
 	}
 	if opt.members < 2 || opt.partitions <= opt.members {
-		fail("there must be two members, and more partitions than members, so that each has work")
+		fail("need at least two members, and more partitions than members")
 	}
 }
 
-// running is what fail has to stop.
+// running lists the brokers that fail must stop.
 var running []*broker
 
 func fail(format string, arguments ...any) {
@@ -81,13 +80,13 @@ func fail(format string, arguments ...any) {
 }
 
 func main() {
-	// The kernel ends the brokers with the thread that started them: it must be the one that lasts.
+	// The kernel kills the brokers when the thread that started them exits, so stay on the main thread.
 	runtime.LockOSThread()
 	parse()
 	stop := make(chan os.Signal, 1)
 	signal.Notify(stop, syscall.SIGINT, syscall.SIGTERM)
 	go func() {
-		fail("ended by %v", <-stop)
+		fail("stopped by %v", <-stop)
 	}()
 	for _, dir := range []string{filepath.Join(opt.out, "raw"), opt.data} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -102,14 +101,14 @@ func main() {
 	environment()
 	for _, b := range running {
 		fmt.Printf("%s: warming up, not counted\n", b.name)
-		(&turn{broker: b, protocol: opt.protocols[0], round: 0}).run()
+		(&trial{broker: b, protocol: opt.protocols[0], round: 0}).run()
 	}
-	var all []*turn
+	var all []*trial
 	for round := 1; round <= opt.rounds; round++ {
 		for _, name := range opt.protocols {
 			for _, b := range running {
 				hold()
-				t := &turn{broker: b, protocol: name, round: round}
+				t := &trial{broker: b, protocol: name, round: round}
 				t.run()
 				all = append(all, t)
 				t.save()
@@ -124,7 +123,7 @@ func main() {
 	}
 }
 
-// hold waits until others on the machine no longer ask for it.
+// hold waits while the -hold file exists.
 func hold() {
 	for opt.hold != "" {
 		if _, err := os.Stat(opt.hold); err != nil {

@@ -1,4 +1,4 @@
-// A member of the group: a client of its own that polls all the time.
+// A group member: a separate client that polls continuously.
 package main
 
 import (
@@ -14,11 +14,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// protocols are the ways to share partitions out, by name.
+// protocols maps each protocol name to its client configuration.
 var protocols = map[string][]kgo.Opt{
 	"eager":       {kgo.Balancers(kgo.RangeBalancer())},
 	"cooperative": {kgo.Balancers(kgo.CooperativeStickyBalancer())},
-	// The sticky balancer is what makes this client ask for the broker's uniform assignor.
+	// With the sticky balancer, franz-go requests the broker's uniform assignor.
 	"consumer": {kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer())},
 }
 
@@ -32,14 +32,14 @@ type member struct {
 	client *kgo.Client
 	ledger *ledger
 	wire   wire
-	// When it last told the coordinator that it lives, as `now`.
+	// Time of the last heartbeat, on the `now` clock.
 	lastSign atomic.Int64
 	done     chan struct{}
 }
 
-func join(t *turn, id int) (*member, error) {
+func join(t *trial, id int) (*member, error) {
 	m := &member{id: id, ledger: t.ledger, done: make(chan struct{})}
-	told := func(gained bool) func(context.Context, *kgo.Client, map[string][]int32) {
+	onChange := func(gained bool) func(context.Context, *kgo.Client, map[string][]int32) {
 		return func(_ context.Context, _ *kgo.Client, topics map[string][]int32) {
 			m.ledger.note(id, gained, topics[t.topic])
 		}
@@ -48,7 +48,7 @@ func join(t *turn, id int) (*member, error) {
 		kgo.SeedBrokers(t.broker.address()), kgo.ConsumerGroup(t.topic), kgo.ConsumeTopics(t.topic),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.SessionTimeout(opt.session), kgo.HeartbeatInterval(heartbeat),
-		kgo.OnPartitionsAssigned(told(true)), kgo.OnPartitionsRevoked(told(false)), kgo.OnPartitionsLost(told(false)),
+		kgo.OnPartitionsAssigned(onChange(true)), kgo.OnPartitionsRevoked(onChange(false)), kgo.OnPartitionsLost(onChange(false)),
 		kgo.Dialer(m.wire.dial), kgo.WithHooks(m),
 	})...)
 	if err != nil {
@@ -68,7 +68,7 @@ func (m *member) poll() {
 		}
 		at := now()
 		fetches.EachError(func(_ string, _ int32, err error) {
-			if !m.wire.isCut() && !errors.Is(err, context.Canceled) {
+			if !m.wire.isClosed() && !errors.Is(err, context.Canceled) {
 				m.ledger.noteError(err)
 			}
 		})
@@ -86,22 +86,22 @@ func (m *member) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time
 	}
 }
 
-// leave says farewell, as a client does that is closed.
+// leave closes the client, which leaves the group cleanly.
 func (m *member) leave() {
 	m.client.Close()
 	<-m.done
 }
 
-// vanish is as if the process were killed: the connections end, and nothing more is said. Returns when the member
-// last told the coordinator that it lives.
+// vanish simulates a killed process by closing the connections without leaving the group. It returns the time of the
+// last heartbeat.
 func (m *member) vanish() time.Duration {
 	m.ledger.vanish(m.id)
-	m.wire.cut()
-	go m.client.Close() // has nobody to talk to any more
+	m.wire.disconnect()
+	go m.client.Close() // can no longer reach the broker
 	return time.Duration(m.lastSign.Load())
 }
 
-// wire is a member's connections, which can be cut for good.
+// wire holds a member's connections and can close them permanently.
 type wire struct {
 	mu          sync.Mutex
 	isOut       bool
@@ -109,7 +109,7 @@ type wire struct {
 }
 
 func (w *wire) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	if w.isCut() {
+	if w.isClosed() {
 		return nil, net.ErrClosed
 	}
 	var dialer net.Dialer
@@ -127,13 +127,13 @@ func (w *wire) dial(ctx context.Context, network, address string) (net.Conn, err
 	return connection, nil
 }
 
-func (w *wire) isCut() bool {
+func (w *wire) isClosed() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.isOut
 }
 
-func (w *wire) cut() {
+func (w *wire) disconnect() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.isOut = true

@@ -1,4 +1,4 @@
-// What is written about a run: the machine, each turn, and the table.
+// Writes the results: the environment, each trial, and the summary table.
 package main
 
 import (
@@ -71,8 +71,8 @@ func base(paths []string) string {
 	return filepath.Base(paths[0])
 }
 
-// save writes the turn's raw data.
-func (t *turn) save() {
+// save writes the trial's raw data.
+func (t *trial) save() {
 	t.ledger.mu.Lock()
 	defer t.ledger.mu.Unlock()
 	text, err := json.Marshal(map[string]any{"protocol": t.protocol, "broker": t.broker.name, "round": t.round,
@@ -80,7 +80,7 @@ func (t *turn) save() {
 	if err != nil {
 		fail("%v", err)
 	}
-	// One event a line.
+	// One event per line.
 	text = []byte(strings.ReplaceAll(string(text), `{"number"`, "\n"+`{"number"`) + "\n")
 	write(fmt.Sprintf("raw/%s-%s-%d.json", t.protocol, t.broker.name, t.round), text)
 }
@@ -88,7 +88,7 @@ func (t *turn) save() {
 var columns = []string{"protocol", "broker", "round", "number", "kind", "stable", "seconds", "seconds_beyond_session", "moved",
 	"kept", "members_stopped", "kept_pause_ms", "moved_pause_ms", "quiet_pause_ms", "doubled", "broker_cpu_s", "others_busy"}
 
-func (e *event) row(t *turn) []string {
+func (e *event) row(t *trial) []string {
 	beyond := ""
 	if e.Beyond != nil {
 		beyond = fmt.Sprintf("%.3f", *e.Beyond)
@@ -105,8 +105,8 @@ func (e *event) row(t *turn) []string {
 	return words
 }
 
-// report writes all events and the table; false if a group did not get stable, or a partition had two owners.
-func report(all []*turn) bool {
+// report writes all events and the table. It returns false if a group did not stabilize or a partition had two owners.
+func report(all []*trial) bool {
 	var rows strings.Builder
 	writer := csv.NewWriter(&rows)
 	writer.Write(columns)
@@ -126,12 +126,12 @@ func report(all []*turn) bool {
 	write("table.md", []byte(table))
 	fmt.Printf("\n%s\n", table)
 	if !good {
-		fmt.Println("a group did not get stable, or a partition had two owners: see results.csv")
+		fmt.Println("a group did not stabilize, or a partition had two owners: see results.csv")
 	}
 	return good
 }
 
-// spread is a median with the least and the most.
+// spread formats the median, minimum and maximum.
 func spread(values []float64, format string) (string, float64) {
 	if len(values) == 0 {
 		return "–", 0
@@ -142,26 +142,26 @@ func spread(values []float64, format string) (string, float64) {
 	return fmt.Sprintf("%s (%s–%s)", one(middle), one(values[0]), one(values[len(values)-1])), middle
 }
 
-func table(all []*turn) string {
-	figures := []struct {
+func table(all []*trial) string {
+	metrics := []struct {
 		name, format string
 		of           func(*event) float64
 	}{
 		{"s until stable", "%.2f", func(e *event) float64 { return e.Seconds }},
 		{"partitions moved", "%.0f", func(e *event) float64 { return float64(e.Moved) }},
-		{"members that stopped with what they kept", "%.0f", func(e *event) float64 { return float64(e.Stopped) }},
-		{"longest wait of a record, partitions kept, ms", "%.0f", func(e *event) float64 { return e.KeptPause }},
-		{"the same, partitions moved, ms", "%.0f", func(e *event) float64 { return e.MovedPause }},
-		{"the same, when nothing happens, ms", "%.0f", func(e *event) float64 { return e.QuietPause }},
+		{"members that paused a kept partition", "%.0f", func(e *event) float64 { return float64(e.Stopped) }},
+		{"max record delay, kept partitions, ms", "%.0f", func(e *event) float64 { return e.KeptPause }},
+		{"max record delay, moved partitions, ms", "%.0f", func(e *event) float64 { return e.MovedPause }},
+		{"max record delay, stable group, ms", "%.0f", func(e *event) float64 { return e.QuietPause }},
 		{"broker, CPU-s", "%.2f", func(e *event) float64 { return e.Processor }},
 	}
 	var out strings.Builder
 	out.WriteString("| protocol | event | median (least–most) | corelog | kafka | ratio |\n|---|---|---|---|---|---|\n")
 	for _, protocol := range opt.protocols {
 		for _, kind := range []string{"start", "join", "leave", "kill"} {
-			for i, figure := range figures {
-				if kind == "start" && i > 0 && i < len(figures)-2 {
-					continue // they read what was written before they came
+			for i, metric := range metrics {
+				if kind == "start" && i > 0 && i < len(metrics)-2 {
+					continue // at the start, members read records produced before they joined
 				}
 				row := func(name, format string, of func(*event) float64) {
 					ours, a := spread(pick(all, protocol, kind, "corelog", of), format)
@@ -173,7 +173,7 @@ func table(all []*turn) string {
 					fmt.Fprintf(&out, "| %s | %s | %s | %s | %s | %s |\n", protocol, kind, name, ours, theirs, ratio)
 				}
 				if kind == "kill" && i == 0 {
-					row("s until stable, less what was left of the session", figure.format, func(e *event) float64 {
+					row("s until stable, excluding the remaining session time", metric.format, func(e *event) float64 {
 						if e.Beyond == nil {
 							return 0
 						}
@@ -181,14 +181,14 @@ func table(all []*turn) string {
 					})
 					continue
 				}
-				row(figure.name, figure.format, figure.of)
+				row(metric.name, metric.format, metric.of)
 			}
 		}
 	}
 	return out.String()
 }
 
-func pick(all []*turn, protocol, kind, broker string, of func(*event) float64) []float64 {
+func pick(all []*trial, protocol, kind, broker string, of func(*event) float64) []float64 {
 	var values []float64
 	for _, t := range all {
 		for _, e := range t.events {

@@ -1,4 +1,4 @@
-// One group's life on one broker: it starts, members join and leave, some are killed.
+// One trial: a group starts on one broker, then members join, leave and are killed.
 package main
 
 import (
@@ -17,20 +17,20 @@ import (
 // Records are sent to each partition at this interval.
 const sendEvery = 500 * time.Millisecond
 
-type turn struct {
+type trial struct {
 	broker   *broker
 	protocol string
 	round    int
-	topic    string // and the group's name
+	topic    string // also the group id
 	ledger   *ledger
 	members  []*member
-	joined   int // ever
+	joined   int // total, including former members
 	admin    *kgo.Client
 	events   []*event
 }
 
-// run has the group live its life; round 0 is a short one.
-func (t *turn) run() {
+// run executes the trial. Round 0 is a short warm-up.
+func (t *trial) run() {
 	t.topic = fmt.Sprintf("%s-%d", t.protocol, t.round)
 	t.ledger = newLedger(opt.partitions)
 	var err error
@@ -39,10 +39,10 @@ func (t *turn) run() {
 		err = t.createTopic()
 	}
 	if err != nil {
-		fail("%s: the topic cannot be made: %v", t.broker.name, err)
+		fail("%s: the topic cannot be created: %v", t.broker.name, err)
 	}
 	stopSending := t.send()
-	// The same members for both brokers.
+	// Select the same members for both brokers.
 	random := rand.New(rand.NewSource(int64(t.round)))
 	t.live(random)
 	for _, m := range t.members {
@@ -56,9 +56,9 @@ func (t *turn) run() {
 	t.admin.Close()
 }
 
-func (t *turn) live(random *rand.Rand) {
-	// Spread over one heartbeat's interval, as the members of a real group are: with KIP-848 each keeps the beat that it
-	// began with, and were that one beat for all, whether a change is seen now or an interval later would be chance.
+func (t *trial) live(random *rand.Rand) {
+	// Spread the joins over one heartbeat interval, as in a real group. KIP-848 members keep their initial heartbeat
+	// phase. If all shared one phase, results would vary randomly by a whole interval.
 	start := func() error {
 		for range opt.members {
 			if err := t.join(); err != nil {
@@ -84,7 +84,7 @@ func (t *turn) live(random *rand.Rand) {
 	if t.round == 0 {
 		events, kill = 1, nil
 	}
-	// At any moment of the members' beats, not always as long after the last change.
+	// Start the event at a random point in the heartbeat interval.
 	then := func(kind string, happen func() error) bool {
 		time.Sleep(time.Duration(random.Int63n(int64(consumerHeartbeat))))
 		return t.event(kind, happen)
@@ -96,7 +96,7 @@ func (t *turn) live(random *rand.Rand) {
 	}
 }
 
-func (t *turn) join() error {
+func (t *trial) join() error {
 	m, err := join(t, t.joined)
 	if err == nil {
 		t.members = append(t.members, m)
@@ -105,16 +105,16 @@ func (t *turn) join() error {
 	return err
 }
 
-func (t *turn) remove(random *rand.Rand) *member {
+func (t *trial) remove(random *rand.Rand) *member {
 	place := random.Intn(len(t.members))
 	m := t.members[place]
 	t.members = slices.Delete(t.members, place, place+1)
 	return m
 }
 
-// event has something happen, waits until the group is stable again, and notes how that went; false if it never is.
-func (t *turn) event(kind string, happen func() error) bool {
-	before, processor := t.ledger.mark(), t.broker.processor()
+// event triggers a change, waits until the group is stable and records the result. It returns false on timeout.
+func (t *trial) event(kind string, happen func() error) bool {
+	before, cpuTimes := t.ledger.mark(), t.broker.cpuTimes()
 	e := &event{Kind: kind, Number: len(t.events) + 1}
 	t.events = append(t.events, e)
 	if err := happen(); err != nil {
@@ -124,9 +124,9 @@ func (t *turn) event(kind string, happen func() error) bool {
 	for i, m := range t.members {
 		ids[i] = m.id
 	}
-	patience := opt.patience
+	timeout := opt.timeout
 	if kind == "kill" {
-		patience += opt.session
+		timeout += opt.session
 	}
 	var settled bool
 	var last time.Duration
@@ -137,34 +137,33 @@ func (t *turn) event(kind string, happen func() error) bool {
 			break
 		}
 		if !t.broker.alive() {
-			fail("%s ended:\n%s", t.broker.name, t.broker.log())
+			fail("%s exited:\n%s", t.broker.name, t.broker.log())
 		}
-		if now()-before.at > patience {
+		if now()-before.at > timeout {
 			settled = false
 			break
 		}
 	}
 	e.Stable = settled
-	e.judge(t.ledger, before, last)
-	e.judgeProcessor(processor, t.broker.processor())
+	e.measure(t.ledger, before, last)
+	e.measureCPU(cpuTimes, t.broker.cpuTimes())
 	if t.round > 0 {
 		fmt.Println(e.line(t))
 	}
 	return settled
 }
 
-// --- the topic and its records --------------------------------------------------------------------------------------
+// --- topic and producer ---
 
-func (t *turn) createTopic() error {
+func (t *trial) createTopic() error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	request := kmsg.NewPtrCreateTopicsRequest()
 	topic := kmsg.NewCreateTopicsRequestTopic()
 	topic.Topic, topic.NumPartitions, topic.ReplicationFactor = t.topic, int32(opt.partitions), 1
-	// Kafka maps the index files of a segment, 10 MiB each, into memory. Where the kernel keeps files in large folios
-	// (ext4 in Linux 6.18), each write to a part that was written back costs 20 ms and dirties megabytes, and the
-	// partitions of this topic, which grow alike, all do it at the same time: 16 s without a record. It says nothing
-	// about groups, so the files are small.
+	// Keep index files small. Kafka maps 10 MiB index files into memory. With large folios (ext4 in Linux 6.18), each
+	// write to a clean region takes 20 ms and dirties megabytes. All partitions hit this together and stall for 16 s,
+	// which is unrelated to rebalancing.
 	small := kmsg.NewCreateTopicsRequestTopicConfig()
 	small.Name, small.Value = "segment.index.bytes", kmsg.StringPtr("65536")
 	topic.Configs = append(topic.Configs, small)
@@ -176,14 +175,14 @@ func (t *turn) createTopic() error {
 	if err := kerr.ErrorForCode(response.Topics[0].ErrorCode); err != nil {
 		return err
 	}
-	// Until every partition takes records.
+	// Wait until every partition accepts records.
 	for p := range opt.partitions {
 		t.admin.Produce(ctx, t.record(p), nil)
 	}
 	return t.admin.Flush(ctx)
 }
 
-func (t *turn) deleteTopic() {
+func (t *trial) deleteTopic() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	request := kmsg.NewPtrDeleteTopicsRequest()
@@ -195,13 +194,13 @@ func (t *turn) deleteTopic() {
 	}
 }
 
-func (t *turn) record(partition int) *kgo.Record {
+func (t *trial) record(partition int) *kgo.Record {
 	value := binary.BigEndian.AppendUint64(nil, uint64(now()))
 	return &kgo.Record{Topic: t.topic, Partition: int32(partition), Value: value}
 }
 
-// send writes to each partition at intervals, a few at a time, until what it returns is called.
-func (t *turn) send() func() {
+// send produces to all partitions periodically, a few at a time, until the returned function is called.
+func (t *trial) send() func() {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() {

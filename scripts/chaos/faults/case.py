@@ -1,7 +1,7 @@
-"""What a case stands on: brokers of its own, what it checks, and the rules that hold for every case.
+"""Test fixture for fault cases: broker processes, checks, and the rules common to all cases.
 
-A case calls `check` for each rule of its own. `finish` adds those that hold everywhere: each broker is alive until the
-case ends it, stays within its memory, and starts in time.
+A case calls `check` for each of its own rules. `finish` adds the common ones: no broker crashes, exceeds its memory
+limit or starts too slowly.
 """
 
 import ctypes
@@ -19,7 +19,7 @@ import time
 from others import Others
 from wire import Client
 
-# What every case is held to.
+# Limits that apply to every case.
 MEMORY_FACTOR, MEMORY_SLACK_MIB = 1.1, 32
 START_SECONDS = 2.0
 WAIT_SECONDS = 1.0
@@ -29,64 +29,65 @@ CORES = ",".join(str(core) for core in sorted(os.sched_getaffinity(0))[:2])
 
 
 class Ended(Exception):
-    """The case cannot go on; its checks say why."""
+    """The case cannot continue. A failed check gives the reason."""
 
 
 class OutOfTime(Exception):
-    """The case took longer than it may."""
+    """The case exceeded its time limit."""
 
 
 class Skipped(Exception):
-    """This machine lacks what the case needs."""
+    """The case cannot run on this machine."""
 
 
 class Case:
     def __init__(self, name, binary):
         self.name, self.binary = name, binary
         self.work = pathlib.Path(tempfile.mkdtemp(prefix="corelog-faults-"))
-        self.brokers, self.clients, self.figures, self.broken = [], [], [], []
+        self.brokers, self.clients, self.measurements, self.broken = [], [], [], []
         self.starts, self.undo = [], []
         self.only_timing = True
         threading.Thread(target=self.watch, daemon=True).start()
 
     def watch(self):
-        """A broker that dies takes its watermark along: it is read now and then."""
+        """Samples peak memory periodically, because it cannot be read after a broker exits."""
         while True:
             for broker in list(self.brokers):
                 broker.watermark()
             time.sleep(0.2)
 
-    def note(self, figure):
-        self.figures.append(figure)
+    def note(self, metric):
+        self.measurements.append(metric)
 
-    def check(self, rule, holds, figure="", *, otherwise="", timing=False):
-        """`otherwise` is shown if it does not hold. `timing`: a busy machine can break it, a second try decides."""
+    def check(self, rule, holds, metric="", *, otherwise="", timing=False):
+        """Records a rule's result. `otherwise` is printed on failure. `timing` marks a rule that gets a second attempt."""
         if not holds:
-            why = ", ".join(filter(None, (figure, otherwise)))
+            why = ", ".join(filter(None, (metric, otherwise)))
             self.broken.append(f"{rule} ({why})" if why else rule)
             self.only_timing &= timing
-        elif figure:
-            self.note(figure)
+        elif metric:
+            self.note(metric)
 
     def start(self, memory=256, journal=64, *, data=None, timed=True, must=True, wait=30, **more):
-        """A broker; memory and journal in MiB. `timed`: the start is held to its bound. `must`: else the case ends."""
+        """Starts a broker; memory and journal are in MiB. `timed` checks the startup time. `must` aborts the case on
+        failure."""
         broker = Broker(self, data or self.work / "data", memory, journal, wait=wait, **more)
         self.brokers.append(broker)
         if not broker.ready and must:
             how = (
                 broker.ending()
                 if broker.ended()
-                else f"it does not listen after {wait} s, and said: {broker.last_words()}"
+                else f"not listening after {wait} s; last message: {broker.last_message()}"
             )
             self.check("the broker starts", False, how)
-            broker.given_up = True
+            broker.abandoned = True
             raise Ended
         if broker.ready and timed:
             self.starts.append(broker.start_seconds)
         return broker
 
     def again(self, broker, **changes):
-        """The next life of a broker, on the same data and with the same flags but for `changes`."""
+        """Starts a broker again with the same data and flags, except for `changes`."""
         return self.start(**{**broker.how, **changes})
 
     def client(self, broker, **how):
@@ -95,16 +96,16 @@ class Case:
         return client
 
     def others(self, broker, **how):
-        """Clients that have nothing to do with the case, and must not notice it."""
+        """Returns unrelated clients, which the fault must not affect."""
         return Others(self, broker.port, **how)
 
     def finish(self):
         for broker in self.brokers:
-            if not broker.given_up:
+            if not broker.abandoned:
                 broker.kill()
         if self.starts:
             self.check(
-                "a start takes 2 s at most",
+                "startup takes at most 2 s",
                 max(self.starts) <= START_SECONDS,
                 f"start {max(self.starts):.2f} s",
                 timing=True,
@@ -117,7 +118,7 @@ class Case:
                 f"peak {worst.peak:.0f} of {worst.bound:.0f} MiB",
             )
         died = [broker.died for broker in self.brokers if broker.died]
-        self.check("the broker is alive to the end", not died, otherwise="; ".join(died[:1]))
+        self.check("the broker does not crash", not died, otherwise="; ".join(died[:1]))
 
     def clean_up(self):
         for broker in self.brokers:
@@ -127,7 +128,7 @@ class Case:
         shutil.rmtree(self.work, ignore_errors=True)
 
     def disk(self, size):
-        """An ext4 of its own on a loop device, which can run full; its mount point."""
+        """Creates an ext4 filesystem on a loop device and returns its mount point."""
         if os.geteuid() != 0:
             raise Skipped("loop devices need root")
         image, mount = self.work / "image", self.work / "disk"
@@ -156,7 +157,7 @@ class Broker:
             settings=settings,
         )
         self.bound = MEMORY_FACTOR * memory + MEMORY_SLACK_MIB
-        self.data, self.port, self.peak, self.died, self.given_up = data, free_port(), 0.0, None, False
+        self.data, self.port, self.peak, self.died, self.abandoned = data, free_port(), 0.0, None, False
         self.log = case.work / f"log-{len(case.brokers)}"
         command = [case.binary, "serve", "--data-dir", data, "--listen", f"127.0.0.1:{self.port}"]
         command += ["--cores", cores or CORES, "--memory", f"{memory}MiB"]
@@ -175,7 +176,7 @@ class Broker:
         self.ready = False
         while not self.ready and not self.ended() and time.monotonic() - began < wait:
             time.sleep(0.01)
-            self.ready = "listening on" in self.said()
+            self.ready = "listening on" in self.printed()
         self.start_seconds = time.monotonic() - began
 
     def ended(self):
@@ -191,28 +192,28 @@ class Broker:
         return 0.0
 
     def memory(self):
-        """Resident now, in MiB."""
+        """Current resident memory in MiB."""
         return self.status("VmRSS")
 
     def watermark(self):
-        """The most it ever had resident, in MiB."""
+        """Peak resident memory in MiB."""
         self.peak = max(self.peak, self.status("VmHWM"))
         return self.peak
 
     def cpu(self):
-        """Processor time so far, in seconds."""
+        """Cumulative CPU time in seconds."""
         fields = open(f"/proc/{self.process.pid}/stat").read().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def descriptors(self):
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
 
-    def said(self):
+    def printed(self):
         return self.log.read_text(errors="replace")
 
-    def last_words(self):
-        """What it said last that is worth a person's eye: a panic, its parting sentence, a warning."""
-        lines = self.said().splitlines() or ["nothing"]
+    def last_message(self):
+        """Returns the most relevant log message: a panic, else the last error or warning, else the last line."""
+        lines = self.printed().splitlines() or ["nothing"]
         for at, line in enumerate(lines):
             if "panicked at" in line:
                 return " ".join(lines[at : at + 2])[:300]
@@ -220,25 +221,25 @@ class Broker:
         return (worth or lines)[-1].strip()[-300:]
 
     def ending(self):
-        return f"status {self.process.poll()}, its last words: {self.last_words()}"
+        return f"status {self.process.poll()}, last message: {self.last_message()}"
 
     def kill(self):
-        """kill -9; that it was still alive is checked at the end."""
+        """Sends SIGKILL. If the broker had already exited, the case fails when it finishes."""
         self.watermark()
         if self.ended():
             self.died = self.ending()
-        self.given_up = True
+        self.abandoned = True
         self.end()
 
-    def stop(self, patience=60):
-        """SIGTERM; its exit status, None if it does not end."""
+    def stop(self, max_wait=60):
+        """Sends SIGTERM. Returns the exit status, or None on timeout."""
         self.watermark()
         if self.ended():
             self.died = self.ending()
-        self.given_up = True
+        self.abandoned = True
         self.process.send_signal(signal.SIGTERM)
         try:
-            return self.process.wait(patience)
+            return self.process.wait(max_wait)
         except subprocess.TimeoutExpired:
             self.end()
             return None
@@ -249,14 +250,14 @@ class Broker:
 
 
 def begin(descriptors):
-    """In the broker's process: it ends with the case. `descriptors` are its soft and its hard limit."""
+    """Runs in the broker's process: makes it exit with the case, and applies the (soft, hard) `descriptors` limits."""
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)
     if descriptors:
         resource.setrlimit(resource.RLIMIT_NOFILE, descriptors)
 
 
 def many_descriptors():
-    """This process gets as many as it may have: some cases hold thousands of connections."""
+    """Raises this process's descriptor limit, because some cases open thousands of connections."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
@@ -273,7 +274,7 @@ def sh(*command):
 
 
 def unmount(mount):
-    """What a dead process had under way at the kernel keeps the filesystem in use for a moment."""
+    """Unmounts with retries: a killed process's in-flight I/O keeps the filesystem busy for a moment."""
     until = time.monotonic() + 20
     while True:
         try:
@@ -285,7 +286,7 @@ def unmount(mount):
 
 
 def size_mib(folder):
-    """What a folder takes on the disk; files may go meanwhile."""
+    """Returns a directory's disk usage in MiB. Tolerates concurrent deletions."""
     total = 0
     for root, _, names in os.walk(folder):
         for name in names:

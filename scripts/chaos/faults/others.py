@@ -1,9 +1,9 @@
-"""Clients that have nothing to do with a case: what a fault makes them wait, and whether their group is served.
+"""Unrelated clients that measure how a fault affects latency and group availability.
 
-They live in a process of their own, so that a case that is busy itself does not slow their clocks. Four connections
-produce 100 bytes to each of eight partitions, a member heartbeats, commits and reads what it committed, one asks for
-producer ids, and one makes topics if the case wants it. Beside them a bare file is written and flushed on the same
-disk, which excuses nothing, but tells a slow broker from a slow machine.
+They run in a separate process, so that a busy case does not distort their timings. Four connections produce 100 bytes
+to each of eight partitions. A group member heartbeats, commits and fetches its offsets. One client requests producer
+ids, and one optionally creates topics. A plain file on the same disk is also written and flushed. Its latency is only
+reported, to distinguish a slow broker from a slow machine.
 """
 
 import multiprocessing
@@ -13,7 +13,7 @@ import time
 
 import wire
 
-CONNECTIONS, PARTITIONS, PATIENCE = 4, 8, 20
+CONNECTIONS, PARTITIONS, TIMEOUT = 4, 8, 20
 KINDS = ["produce", "group", "producer id", "create topic"]
 TOPIC, GROUP = "others", "others-group"
 
@@ -23,10 +23,10 @@ class Others:
         self.case, self.port = case, port
         self.kinds = [k for k in KINDS if (k != "group" or group) and (k != "create topic" or topics)]
         fork = multiprocessing.get_context("fork")
-        # Of each worker: the longest wait, when its request under way was sent (0: none is), and how many it had.
+        # Per worker: maximum latency, send time of the request in flight (0 if none), and request count.
         self.workers = [k for k in self.kinds for _ in range(CONNECTIONS if k == "produce" else 1)]
         self.waits, self.since, self.counts = (fork.Array("d", len(self.workers), lock=False) for _ in range(3))
-        self.troubles = fork.SimpleQueue()
+        self.problems = fork.SimpleQueue()
         self.flushes = fork.Array("d", 1, lock=False)
         self.ended = fork.Event()
         client = wire.Client(port)
@@ -36,7 +36,7 @@ class Others:
         client.close()
         self.process = fork.Process(target=self.live, daemon=True)
         self.process.start()
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + TIMEOUT
         while not all(self.counts) and time.monotonic() < until:
             time.sleep(0.02)
         time.sleep(0.3)
@@ -48,16 +48,16 @@ class Others:
     def __exit__(self, *_):
         self.stop()
 
-    # --- what the case asks
+    # --- called by the case
 
     def reset(self):
-        """Forget the waits so far."""
+        """Clears the recorded latencies."""
         for worker in range(len(self.workers)):
             self.waits[worker] = self.counts[worker] = 0
         self.flushes[0] = 0
 
     def worst(self, kind=None):
-        """The longest wait since the last reset, in seconds, that of a request under way included."""
+        """Returns the maximum latency since the last reset in seconds, including requests in flight."""
         worst = 0.0
         for index, its_kind in enumerate(self.workers):
             if kind in (None, its_kind):
@@ -66,7 +66,7 @@ class Others:
         return worst
 
     def waiting(self):
-        """How long the oldest request under way has waited by now, in seconds."""
+        """Returns the age of the oldest request in flight, in seconds."""
         return max(time.monotonic() - since for since in [*filter(None, self.since), time.monotonic()])
 
     def stop(self):
@@ -75,28 +75,28 @@ class Others:
         self.process.kill()
         self.process.join()
 
-    def judge(self, limit=1.0):
-        """The rules about others: their waits since the last reset, and that they were served all along."""
+    def evaluate(self, limit=1.0):
+        """Checks the latencies since the last reset, and that no request failed."""
         waits = {kind: self.worst(kind) for kind in self.kinds}
         kind = max(waits, key=waits.get)
         self.case.check(
-            "no small request of others waits over 1 s",
+            "small requests of other clients take at most 1 s",
             waits[kind] <= limit,
-            f"others at worst {waits[kind] * 1e3:.0f} ms ({kind}; a bare flush {self.flushes[0] * 1e3:.0f} ms)",
+            f"other clients' max latency {waits[kind] * 1e3:.0f} ms ({kind}; plain file flush {self.flushes[0] * 1e3:.0f} ms)",
             timing=True,
         )
         self.served()
 
     def served(self):
-        """That no request of theirs was refused or lost so far."""
-        troubles = []
-        while not self.troubles.empty():
-            troubles.append(self.troubles.get())
-        for rule, of_group in (("groups are served", True), ("others are served", False)):
-            mine = [trouble for trouble in troubles if trouble.startswith("group") == of_group]
-            self.case.check(rule, not mine, otherwise=f"{len(mine)} refusals, the first: {mine[:1]}")
+        """Checks that no request has been rejected or lost."""
+        problems = []
+        while not self.problems.empty():
+            problems.append(self.problems.get())
+        for rule, of_group in (("groups are served", True), ("other clients are served", False)):
+            mine = [problem for problem in problems if problem.startswith("group") == of_group]
+            self.case.check(rule, not mine, otherwise=f"{len(mine)} errors, the first: {mine[:1]}")
 
-    # --- in the process of the clients
+    # --- runs in the client process
 
     def live(self):
         threading.Thread(target=self.flushing, daemon=True).start()
@@ -114,12 +114,12 @@ class Others:
         while not self.ended.is_set():
             try:
                 self.client = None
-                step(index, wire.Client(self.port, timeout=PATIENCE))
+                step(index, wire.Client(self.port, timeout=TIMEOUT))
             except (OSError, EOFError) as error:
                 if self.since[index]:
                     self.waits[index] = max(self.waits[index], time.monotonic() - self.since[index])
                 self.since[index] = 0
-                self.trouble(f"{kind}: {type(error).__name__} {error}")
+                self.problem(f"{kind}: {type(error).__name__} {error}")
                 time.sleep(0.1)
 
     def flushing(self):
@@ -132,18 +132,18 @@ class Others:
                 self.flushes[0] = max(self.flushes[0], time.monotonic() - began)
                 time.sleep(0.05)
 
-    def trouble(self, what):
+    def problem(self, what):
         if not self.ended.is_set():
-            self.troubles.put(what)
+            self.problems.put(what)
 
-    def timed(self, index, ask):
-        """Runs one request; its wait counts."""
+    def timed(self, index, request):
+        """Runs one request and records its latency."""
         began = self.since[index] = time.monotonic()
-        answer = ask()
+        response = request()
         self.waits[index] = max(self.waits[index], time.monotonic() - began)
         self.since[index] = 0
         self.counts[index] += 1
-        return answer
+        return response
 
     def producing(self, index, client):
         small = wire.batch([wire.record(b"x" * 100)])
@@ -151,15 +151,15 @@ class Others:
             for partition in range(PARTITIONS):
                 code = self.timed(index, lambda: client.produce(TOPIC, [(partition, small)]))[0]
                 if code != wire.NONE:
-                    self.trouble(f"produce: error {code}")
+                    self.problem(f"produce: error {code}")
                 time.sleep(0.002)
 
     def asking_ids(self, index, client):
         while not self.ended.is_set():
-            ask = {"TransactionalId": None, "TransactionTimeoutMs": 60000}
-            code = self.timed(index, lambda: client.ask("InitProducerId", 0, ask))["ErrorCode"]
+            request = {"TransactionalId": None, "TransactionTimeoutMs": 60000}
+            code = self.timed(index, lambda: client.request("InitProducerId", 0, request))["ErrorCode"]
             if code != wire.NONE:
-                self.trouble(f"producer id: error {code}")
+                self.problem(f"producer id: error {code}")
             time.sleep(0.01)
 
     def creating(self, index, client):
@@ -168,33 +168,33 @@ class Others:
             number += 1
             code = self.timed(index, lambda: client.try_create(f"others-{number}", 1))
             if code not in (wire.NONE, 36):
-                self.trouble(f"create topic: error {code}")
+                self.problem(f"create topic: error {code}")
             time.sleep(0.1)
 
     def in_group(self, index, client):
         member, generation = join(client, GROUP)
-        refused = lambda what, code: self.trouble(f"group: {what} has error {code}")
+        rejected = lambda what, code: self.problem(f"group: {what} has error {code}")
         while not self.ended.is_set():
             me = {"GroupId": GROUP, "GenerationId": generation, "MemberId": member}
-            code = self.timed(index, lambda: client.ask("Heartbeat", 0, me))["ErrorCode"]
+            code = self.timed(index, lambda: client.request("Heartbeat", 0, me))["ErrorCode"]
             if code != wire.NONE:
-                refused("Heartbeat", code)
+                rejected("Heartbeat", code)
                 time.sleep(0.2)
                 member, generation = join(client, GROUP)
                 continue
             code = self.timed(index, lambda: commit(client, GROUP, TOPIC, 0, 1, member, generation))
             if code != wire.NONE:
-                refused("OffsetCommit", code)
+                rejected("OffsetCommit", code)
             code = self.timed(index, lambda: committed(client, GROUP, TOPIC, 0))[1]
             if code != wire.NONE:
-                refused("OffsetFetch", code)
+                rejected("OffsetFetch", code)
             time.sleep(0.1)
 
 
 def join(client, group, metadata=b"", session_ms=10000):
-    """Joins as the only member; its id and generation."""
+    """Joins a group as its only member. Returns the member id and generation."""
     while True:
-        answer = client.ask(
+        response = client.request(
             "JoinGroup",
             2,
             {
@@ -205,9 +205,9 @@ def join(client, group, metadata=b"", session_ms=10000):
                 "Protocols": [{"Name": "range", "Metadata": metadata}],
             },
         )
-        if answer["ErrorCode"] == wire.NONE:
-            member, generation = answer["MemberId"], answer["GenerationId"]
-            answer = client.ask(
+        if response["ErrorCode"] == wire.NONE:
+            member, generation = response["MemberId"], response["GenerationId"]
+            response = client.request(
                 "SyncGroup",
                 0,
                 {
@@ -217,15 +217,15 @@ def join(client, group, metadata=b"", session_ms=10000):
                     "Assignments": [{"MemberId": member, "Assignment": b"\0"}],
                 },
             )
-            if answer["ErrorCode"] == wire.NONE:
+            if response["ErrorCode"] == wire.NONE:
                 return member, generation
         time.sleep(0.05)
 
 
 def commit(client, group, topic, partition, offset, member="", generation=-1):
-    """The error code of a commit of one partition."""
+    """Commits one partition's offset and returns the error code."""
     part = {"PartitionIndex": partition, "CommittedOffset": offset, "CommittedMetadata": None}
-    answer = client.ask(
+    response = client.request(
         "OffsetCommit",
         2,
         {
@@ -235,15 +235,15 @@ def commit(client, group, topic, partition, offset, member="", generation=-1):
             "Topics": [{"Name": topic, "Partitions": [part]}],
         },
     )
-    return answer["Topics"][0]["Partitions"][0]["ErrorCode"]
+    return response["Topics"][0]["Partitions"][0]["ErrorCode"]
 
 
 def committed(client, group, topic, partition):
-    """The committed offset and the error code."""
-    answer = client.ask(
+    """Returns the committed offset and the error code."""
+    response = client.request(
         "OffsetFetch", 2, {"GroupId": group, "Topics": [{"Name": topic, "PartitionIndexes": [partition]}]}
     )
-    if answer["ErrorCode"] != wire.NONE:
-        return None, answer["ErrorCode"]
-    part = answer["Topics"][0]["Partitions"][0]
+    if response["ErrorCode"] != wire.NONE:
+        return None, response["ErrorCode"]
+    part = response["Topics"][0]["Partitions"][0]
     return part["CommittedOffset"], part["ErrorCode"]

@@ -1,7 +1,7 @@
-"""Runs the cases of run.sh one after another, each in a process of its own, and counts verdicts.
+"""Implements run.sh: runs each case in its own process and counts the results.
 
-A case is a file of `cases/`; its docstring says what happens there. Its functions are its variants, in `VARIANTS` with
-their arguments by name; a case with one variant has none. The status of a case's process is its verdict.
+A case is a file in `cases/`. Its `VARIANTS` dict maps variant names to functions; a sole variant has an empty name. The
+exit status of a case's process is its result.
 """
 
 import importlib
@@ -20,18 +20,18 @@ PASSED, FAILED, FAILED_IN_TIME, SKIPPED = 0, 1, 3, 77
 
 
 def names():
-    """Every variant of every case, such as few_fds.connections."""
+    """Lists every variant of every case, such as few_fds.connections."""
     for file in sorted((HERE / "cases").glob("*.py")):
         for variant in importlib.import_module(file.stem).VARIANTS:
             yield f"{file.stem}.{variant}" if variant else file.stem
 
 
 def run_here(name, binary):
-    """Runs one case in this process and prints its line."""
+    """Runs one case in this process and prints its result line."""
     from case import Case, Ended, OutOfTime, Skipped, many_descriptors
 
     def out_of_time(*_):
-        raise OutOfTime("the time for the case is up")
+        raise OutOfTime("the case timed out")
 
     signal.signal(signal.SIGINT, out_of_time)
     many_descriptors()
@@ -44,25 +44,25 @@ def run_here(name, binary):
     except Skipped as reason:
         print(f"SKIP {name}: {reason}")
         return SKIPPED
-    except Exception as error:  # A case that cannot go on is red, whatever the reason.
+    except Exception as error:  # Any exception fails the case.
         time.sleep(0.5)
         where = traceback.extract_tb(error.__traceback__)
         line = next((frame.lineno for frame in reversed(where) if frame.filename.endswith(f"{module}.py")), 0)
-        case.check("the case runs to its end", False, f"{type(error).__name__} {error}, line {line}")
+        case.check("the case completes", False, f"{type(error).__name__} {error}, line {line}")
     finally:
         try:
             case.finish()
         finally:
             case.clean_up()
     if case.broken:
-        print(f"FAIL {name}: {'; '.join(case.broken)}" + (f" | {', '.join(case.figures)}" if case.figures else ""))
+        print(f"FAIL {name}: {'; '.join(case.broken)}" + (f" | {', '.join(case.measurements)}" if case.measurements else ""))
         return FAILED_IN_TIME if case.only_timing else FAILED
-    print(f"PASS {name}: {', '.join(case.figures)}")
+    print(f"PASS {name}: {', '.join(case.measurements)}")
     return PASSED
 
 
-def run_apart(name, limit):
-    """Runs one case in a process of its own; its line and status."""
+def run_in_child(name, limit):
+    """Runs one case in a child process. Returns its result line and exit status."""
     child = subprocess.Popen(
         [sys.executable, __file__, "--one", name],
         stdout=subprocess.PIPE,
@@ -71,19 +71,19 @@ def run_apart(name, limit):
         start_new_session=True,
     )
     try:
-        said, _ = child.communicate(timeout=limit)
+        printed, _ = child.communicate(timeout=limit)
     except subprocess.TimeoutExpired:
         child.send_signal(signal.SIGINT)
         try:
-            said, _ = child.communicate(timeout=20)
+            printed, _ = child.communicate(timeout=20)
         except subprocess.TimeoutExpired:
             os.killpg(child.pid, signal.SIGKILL)
-            said, _ = child.communicate()
-            said = f"FAIL {name}: not done after {limit} s; {said.strip()}"
-        return said.strip(), FAILED
-    if not re.match(r"(PASS|FAIL|SKIP) ", said):
-        return f"FAIL {name}: {said.strip()}", FAILED
-    return said.strip(), child.returncode if child.returncode in (PASSED, FAILED_IN_TIME, SKIPPED) else FAILED
+            printed, _ = child.communicate()
+            printed = f"FAIL {name}: timed out after {limit} s; {printed.strip()}"
+        return printed.strip(), FAILED
+    if not re.match(r"(PASS|FAIL|SKIP) ", printed):
+        return f"FAIL {name}: {printed.strip()}", FAILED
+    return printed.strip(), child.returncode if child.returncode in (PASSED, FAILED_IN_TIME, SKIPPED) else FAILED
 
 
 def main(wanted):
@@ -91,17 +91,17 @@ def main(wanted):
     chosen = [name for name in every if not wanted or any(re.match(f"{word}($|\\.)", name) for word in wanted)]
     unknown = [word for word in wanted if not any(re.match(f"{word}($|\\.)", name) for name in every)]
     if unknown:
-        print(f"there is no {', '.join(unknown)}; there are: {' '.join(every)}")
+        print(f"unknown case {', '.join(unknown)}; expected one of: {' '.join(every)}")
         return 2
     limit = int(os.environ.get("LIMIT", 1200 if os.environ.get("LONG") == "1" else 480))
     tally = {PASSED: 0, FAILED: 0, SKIPPED: 0}
     for name in chosen:
         began = time.monotonic()
-        line, verdict = run_apart(name, limit)
+        line, verdict = run_in_child(name, limit)
         if verdict == FAILED_IN_TIME:
             first = line
-            line, verdict = run_apart(name, limit)
-            line += f" | at the first try {first.partition(': ')[2].partition(' | ')[0]}"
+            line, verdict = run_in_child(name, limit)
+            line += f" | first attempt: {first.partition(': ')[2].partition(' | ')[0]}"
         print(f"{line} [{time.monotonic() - began:.0f} s]", flush=True)
         tally[FAILED if verdict == FAILED_IN_TIME else verdict] += 1
     skipped = f", {tally[SKIPPED]} skipped" if tally[SKIPPED] else ""

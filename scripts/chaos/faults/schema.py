@@ -1,7 +1,7 @@
-"""Kafka's messages by the project's own schema (engine/wire/src/protocol/schema/api.schema, which says how it is written).
+"""Encodes and decodes Kafka messages using engine/wire/src/protocol/schema/api.schema, which documents its own syntax.
 
-A message is a dict of its fields. A field that a dict leaves out has the schema's default, so that a case names only
-what it is about. An array may be a `Repeat`: its element is written once, however often it stands there.
+A message is a dict of fields. Omitted fields take the schema's default. An array may be a `Repeat`, whose element is
+encoded only once.
 """
 
 import pathlib
@@ -33,7 +33,7 @@ class Field:
             elif word.startswith("tag="):
                 self.tag = int(word[4:])
             elif word == "shared":
-                pass  # how the broker keeps it in memory
+                pass  # affects only the broker's in-memory representation
             else:
                 self.versions = versions_of(word, outer)
         self.element = self.type.removeprefix("[]")
@@ -42,7 +42,7 @@ class Field:
         return self.nullable is not None and self.nullable[0] <= version <= self.nullable[1]
 
     def absent(self, version):
-        """What stands there if a message does not say."""
+        """Returns the value to use when a message omits this field."""
         if self.default == "null" or (self.type == "records" and self.may_be_null(version)):
             return None
         if self.type.startswith("[]"):
@@ -59,7 +59,7 @@ class Api:
         self.versions = versions_of(words[3], (0, LAST))
         flexible = words.index("flexible") if "flexible" in words else None
         self.flexible = versions_of(words[flexible + 1], self.versions)[0] if flexible else LAST
-        # Of each message: its structs by name; "" is the message itself.
+        # Each message's structs, by name. "" is the top-level struct.
         self.request, self.response = {"": []}, {"": []}
 
 
@@ -97,8 +97,11 @@ def load():
 
 
 def compose(api, version, choose):
-    """A request as `choose` will have it: `tagged` says whether a tagged field is there, `array` gives an array, with
-    `make` for each element, and `leaf` anything else. Each is told the field and its path."""
+    """Builds a request from the callbacks of `choose`, which each receive the field and its path.
+
+    `tagged` decides whether a tagged field is present. `array` returns an array, calling `make` for each element.
+    `leaf` returns any other value.
+    """
 
     def of(structs, name, path):
         values = {}
@@ -150,7 +153,7 @@ class Writer:
         return b"".join(out)
 
     def length(self, count, narrow):
-        """Before a string, an array and the like; None stands for null."""
+        """Encodes the length prefix of a string, byte string or array. None means null."""
         if self.flexible:
             return varint(0 if count is None else count + 1)
         return struct.pack(narrow, -1 if count is None else count)

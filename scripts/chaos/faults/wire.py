@@ -1,4 +1,4 @@
-"""A client of few words: one connection, requests by name or as bytes, record batches by hand."""
+"""A minimal Kafka client: one connection, requests as dicts or raw bytes, and hand-built record batches."""
 
 import socket
 import struct
@@ -37,14 +37,14 @@ def zigzag(number):
 
 
 def record(value, offset_delta=0, key=None):
-    """One record, as it stands in a batch."""
+    """Encodes one record of a batch."""
     parts = [zigzag(-1) if part is None else zigzag(len(part)) + part for part in (key, value)]
     body = b"\0" + zigzag(0) + zigzag(offset_delta) + b"".join(parts) + zigzag(0)
     return zigzag(len(body)) + body
 
 
 def batch(records, producer_id=-1, epoch=-1, sequence=-1, attributes=0, count=None, last=None, timestamp=None):
-    """A batch of records, each bytes of `record`. `count` and `last` may lie, and are told for a compressed body."""
+    """Builds a batch from encoded records. `count` and `last` override the header and are needed for a compressed body."""
     body = records if isinstance(records, bytes) else b"".join(records)
     count = len(records) if count is None else count
     last = count - 1 if last is None else last
@@ -86,7 +86,7 @@ class Client:
         self.correlation = 0
 
     def frame(self, name, version, body):
-        """A whole request; `body` is bytes or a dict."""
+        """Builds a request frame. `body` is bytes or a dict."""
         api = APIS[name]
         if isinstance(body, dict):
             body = schema.Writer(api, version, api.request).struct("", body)
@@ -99,7 +99,7 @@ class Client:
         self.socket.sendall(self.frame(name, version, body))
 
     def receive(self):
-        """The next answer as bytes, its correlation id in front."""
+        """Returns the next response as bytes, starting with the correlation id."""
         return self.exactly(struct.unpack(">i", self.exactly(4))[0])
 
     def exactly(self, count):
@@ -112,57 +112,57 @@ class Client:
             count -= len(part)
         return b"".join(parts)
 
-    def ask(self, name, version, body):
-        """A request and its answer as a dict."""
+    def request(self, name, version, body):
+        """Sends a request and returns the response as a dict."""
         self.send(name, version, body)
-        return self.answer(name, version)
+        return self.response(name, version)
 
-    def answer(self, name, version):
+    def response(self, name, version):
         return read(name, version, self.receive())
 
     def close(self):
         self.socket.close()
 
     def produce(self, topic, parts):
-        """The error code of each part."""
-        answer = self.ask(*PRODUCE, produce(topic, parts))
-        return [part["ErrorCode"] for part in answer["Responses"][0]["PartitionResponses"]]
+        """Produces and returns each partition's error code."""
+        response = self.request(*PRODUCE, produce(topic, parts))
+        return [part["ErrorCode"] for part in response["Responses"][0]["PartitionResponses"]]
 
     def fetch(self, topic, parts, **bounds):
-        """The answer of each part."""
-        return self.ask(*FETCH, fetch(topic, parts, **bounds))["Responses"][0]["Partitions"]
+        """Fetches and returns each partition's response."""
+        return self.request(*FETCH, fetch(topic, parts, **bounds))["Responses"][0]["Partitions"]
 
     def try_create(self, topic, partitions, configs=None, validate_only=False):
-        """The error code of CreateTopics."""
+        """Sends CreateTopics and returns the error code."""
         configs = [{"Name": name, "Value": value} for name, value in (configs or {}).items()]
         one = {"Name": topic, "NumPartitions": partitions, "ReplicationFactor": 1, "Configs": configs}
-        answer = self.ask("CreateTopics", 7, {"Topics": [one], "timeoutMs": 30000, "validateOnly": validate_only})
-        return answer["Topics"][0]["ErrorCode"]
+        response = self.request("CreateTopics", 7, {"Topics": [one], "timeoutMs": 30000, "validateOnly": validate_only})
+        return response["Topics"][0]["ErrorCode"]
 
     def create(self, topic, partitions, configs=None):
         code = self.try_create(topic, partitions, configs)
         assert code == NONE, f"CreateTopics of {topic}: error {code}"
 
     def delete(self, topic):
-        """The error code of DeleteTopics."""
-        answer = self.ask("DeleteTopics", 4, {"TopicNames": [topic], "TimeoutMs": 60000})
-        return answer["Responses"][0]["ErrorCode"]
+        """Sends DeleteTopics and returns the error code."""
+        response = self.request("DeleteTopics", 4, {"TopicNames": [topic], "TimeoutMs": 60000})
+        return response["Responses"][0]["ErrorCode"]
 
     def alter_topic(self, topic, configs):
         """Sets configs of a topic."""
         configs = [{"Name": name, "ConfigOperation": 0, "Value": value} for name, value in configs.items()]
         resource = {"ResourceType": 2, "ResourceName": topic, "Configs": configs}
-        answer = self.ask("IncrementalAlterConfigs", 1, {"Resources": [resource], "ValidateOnly": False})
-        code = answer["Responses"][0]["ErrorCode"]
+        response = self.request("IncrementalAlterConfigs", 1, {"Resources": [resource], "ValidateOnly": False})
+        code = response["Responses"][0]["ErrorCode"]
         assert code == NONE, f"IncrementalAlterConfigs of {topic}: error {code}"
 
-    def find_coordinator(self, group, patience=15):
-        """Waits until the group has its coordinator: the topic of offsets is made at the first question."""
-        end = time.monotonic() + patience
+    def find_coordinator(self, group, max_wait=15):
+        """Waits for the group's coordinator. The first lookup creates the offsets topic."""
+        end = time.monotonic() + max_wait
         while True:
-            code = self.ask("FindCoordinator", 0, {"Key": group})["ErrorCode"]
+            code = self.request("FindCoordinator", 0, {"Key": group})["ErrorCode"]
             if code == NONE:
-                code = self.ask("OffsetFetch", 2, {"GroupId": group, "Topics": []})["ErrorCode"]
+                code = self.request("OffsetFetch", 2, {"GroupId": group, "Topics": []})["ErrorCode"]
             if code == NONE:
                 return
             assert time.monotonic() < end, f"group {group} has no coordinator: error {code}"
@@ -170,7 +170,7 @@ class Client:
 
 
 def read(name, version, data):
-    """An answer as a dict."""
+    """Decodes a response into a dict."""
     api = APIS[name]
     at = 4 + (version >= api.flexible and name != "ApiVersions")
     return schema.Reader(api, version, api.response, data, at).struct("")

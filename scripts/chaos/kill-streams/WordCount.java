@@ -30,10 +30,10 @@ import org.apache.kafka.streams.kstream.Produced;
 import org.apache.kafka.streams.state.QueryableStoreTypes;
 
 /**
- * Word count with Kafka Streams and exactly_once_v2, to be killed: its input, the application, and the judge.
+ * A Kafka Streams word count with exactly_once_v2 for kill-streams.sh: input generator, application and checker.
  *
- * <p>The application has no cache, so that each word of the input is one record of the output: the count of that word
- * so far. The committed output of a word must be 1, 2, 3 and so on up to how often the input has it.
+ * <p>Caching is off, so each input word produces one output record with its running count. A word's committed output
+ * must be 1, 2, 3 and so on, up to its number of occurrences.
  */
 public final class WordCount {
     private static final String APPLICATION = "word-count";
@@ -54,12 +54,12 @@ public final class WordCount {
                     bootstrap, Integer.parseInt(args[2]), Integer.parseInt(args[3]), Integer.parseInt(args[4]));
             case "run" -> run(bootstrap, args[2]);
             case "restore" -> restore(bootstrap, Integer.parseInt(args[2]), Long.parseLong(args[3]), args[4]);
-            case "judge" -> judge(bootstrap, Integer.parseInt(args[2]), Long.parseLong(args[3]));
+            case "check" -> check(bootstrap, Integer.parseInt(args[2]), Long.parseLong(args[3]));
             default -> throw new IllegalArgumentException(args[0]);
         }
     }
 
-    /** A line of the input: one word, and in every fourth line two. */
+    /** Returns an input line: one word, or two in every fourth line. */
     private static String line(int number) {
         String first = word(number * 2654435761L);
         return number % 4 == 0 ? first + " " + word(number * 40503L + 7) : first;
@@ -76,7 +76,7 @@ public final class WordCount {
         }
     }
 
-    /** Writes the input from one line to another, evenly over so many seconds, through all ends of the broker. */
+    /** Produces a range of input lines evenly over the given time, retrying across broker restarts. */
     private static void generate(String bootstrap, int first, int end, int seconds) throws Exception {
         Map<String, Object> settings = Map.of(
                 "bootstrap.servers", bootstrap,
@@ -114,10 +114,10 @@ public final class WordCount {
         settings.put("statestore.cache.max.bytes", 0);
         settings.put("num.stream.threads", 2);
         settings.put("commit.interval.ms", 100);
-        // Its changelog is compacted soon.
+        // Make the changelog eligible for compaction quickly.
         settings.put("topic.segment.ms", 1000);
         settings.put("topic.min.cleanable.dirty.ratio", "0.01");
-        // a killed instance comes back under its name, and need not be missed first
+        // Static membership lets a restarted instance rejoin without waiting for the session timeout.
         settings.put("group.instance.id", "one");
         settings.put("session.timeout.ms", 10_000);
         StreamsBuilder builder = new StreamsBuilder();
@@ -145,9 +145,9 @@ public final class WordCount {
         streams.start();
     }
 
-    /** Waits until the application has read all of its input, and compares what it wrote. */
-    private static void judge(String bootstrap, int records, long patienceSeconds) throws Exception {
-        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(patienceSeconds);
+    /** Waits until the application has consumed all input, then verifies its output. */
+    private static void check(String bootstrap, int records, long timeoutSeconds) throws Exception {
+        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(timeoutSeconds);
         try (Admin admin = Admin.create(Map.of("bootstrap.servers", bootstrap))) {
             for (long lag = Long.MAX_VALUE; lag > 0; Thread.sleep(500)) {
                 lag = lag(admin);
@@ -157,7 +157,7 @@ public final class WordCount {
             }
             long input = ends(admin, LINES).values().stream().mapToLong(Long::longValue).sum();
             if (input != records) {
-                fail(input + " lines are there, of " + records);
+                fail(input + " input lines found, expected " + records);
             }
         }
         compare(counted(bootstrap), wanted(records));
@@ -173,9 +173,9 @@ public final class WordCount {
         return wanted;
     }
 
-    /** Waits until the changelog is compacted, and lets an application without any state find its own there. */
-    private static void restore(String bootstrap, int records, long patienceSeconds, String stateDir) throws Exception {
-        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(patienceSeconds);
+    /** Waits until the changelog is compacted, then restores an application with no local state from it. */
+    private static void restore(String bootstrap, int records, long timeoutSeconds, String stateDir) throws Exception {
+        long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(timeoutSeconds);
         Map<String, Long> wanted = wanted(records);
         long written = wanted.values().stream().mapToLong(Long::longValue).sum();
         int left;
@@ -190,7 +190,7 @@ public final class WordCount {
             while (streams.state() != KafkaStreams.State.RUNNING) {
                 Thread.sleep(100);
                 if (System.nanoTime() > deadline) {
-                    fail("the application restores nothing: " + streams.state());
+                    fail("the application did not restore its state: " + streams.state());
                 }
             }
             Map<String, Long> restored = new TreeMap<>();
@@ -199,20 +199,20 @@ public final class WordCount {
                 all.forEachRemaining(entry -> restored.put(entry.key, entry.value));
             }
             if (!restored.equals(wanted)) {
-                fail("other counts are restored than there were: " + restored.size() + " words");
+                fail("restored counts differ from the expected counts: " + restored.size() + " words");
             }
             System.out.println("restored: " + restored.size() + " words from " + left + " records, of " + written);
         }
     }
 
-    /** How many records there are to read. */
+    /** Counts the readable records. */
     private static int records(String bootstrap, String topic) {
         AtomicInteger count = new AtomicInteger();
         read(bootstrap, topic, record -> count.incrementAndGet());
         return count.get();
     }
 
-    /** Reads all that is committed. */
+    /** Reads all committed records. */
     private static void read(String bootstrap, String topic, Consumer<ConsumerRecord<String, Long>> each) {
         Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "isolation.level", "read_committed");
         try (KafkaConsumer<String, Long> consumer =
@@ -235,7 +235,7 @@ public final class WordCount {
         return partitions;
     }
 
-    /** How far the application is behind in the lines and in the words that it groups. */
+    /** Returns the application's lag on the input and repartition topics. */
     private static long lag(Admin admin) throws Exception {
         var committed = admin.listConsumerGroupOffsets(APPLICATION).partitionsToOffsetAndMetadata().get();
         long lag = 0;
@@ -243,7 +243,7 @@ public final class WordCount {
         for (String topic : List.of(LINES, grouped)) {
             for (Map.Entry<TopicPartition, Long> end : ends(admin, topic).entrySet()) {
                 var position = committed.get(end.getKey());
-                // transactions' markers stand behind the last word: they are not waited for
+                // Ignore the transaction markers after the last word.
                 long behind = end.getValue() - (position == null ? 0 : position.offset());
                 lag += Math.max(0, topic.equals(LINES) ? behind : behind - 1);
             }
@@ -276,15 +276,15 @@ public final class WordCount {
             List<Long> counts = counted.get(entry.getKey());
             for (int i = 0; i < counts.size(); i++) {
                 if (counts.get(i) != i + 1) {
-                    fail(entry.getKey() + " is counted " + counts.get(i) + " where it is there for the " + (i + 1) + ". time");
+                    fail(entry.getKey() + " has count " + counts.get(i) + " at occurrence " + (i + 1) + " of the word");
                 }
             }
             if (counts.size() != entry.getValue()) {
-                fail(entry.getKey() + " is counted " + counts.size() + " times, and there " + entry.getValue() + " times");
+                fail(entry.getKey() + " is counted " + counts.size() + " times, but occurs " + entry.getValue() + " times");
             }
             sum += counts.size();
         }
-        System.out.println("exact: " + sum + " words, " + wanted.size() + " different ones");
+        System.out.println("exact: " + sum + " words, " + wanted.size() + " distinct");
     }
 
     private static void fail(String why) {

@@ -1,8 +1,8 @@
-"""Real clients (librdkafka, and bare sockets) and the log of what they sent, were answered and read.
+"""The soak test's clients (librdkafka and raw sockets) and their event log.
 
-The log is for `engine/checker/src/bin/judge.rs`, which says what each event means. A line is written before its request
-is sent or after its answer has come. A value says its number and holds a checksum; the number of a stream's n-th value
-is `stream << 32 | n`.
+The `check-history` program of engine/checker defines the events and verifies the log. An event is logged before its
+request is sent or after its response arrives. Each value contains its number and a checksum. The n-th value of a stream
+has the number `stream << 32 | n`.
 """
 
 import collections
@@ -25,21 +25,21 @@ from confluent_kafka.admin import AdminClient, NewTopic
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.append(str(HERE.parent / "faults"))
 import wire
-from maintenance import Upkeep
+from maintenance import Maintenance
 from values import number_of, value_of
 
-JUDGED, JUDGED_PARTITIONS = "judged", 8
+CHECKED, CHECKED_PARTITIONS = "checked", 8
 LEDGER, LEDGER_PARTITIONS = "ledger", 4
 IDLE_TOPICS, IDLE_PARTITIONS = 48, 25
 IDLE_CONNECTIONS, SLOW_READERS = 200, 4
-# How long a client may be without an answer, kills included.
-PATIENCE_S = 120
+# Maximum time that a client may wait for a response, including broker restarts.
+TIMEOUT_S = 120
 
 
 class Log:
     def __init__(self, path):
         self.file, self.lock = open(path, "w", buffering=1 << 16), threading.Lock()
-        self.questions, self.streams, self.topics = itertools.count(1), itertools.count(1), itertools.count(1)
+        self.request_ids, self.streams, self.topics = itertools.count(1), itertools.count(1), itertools.count(1)
         self.transactions = itertools.count(1)
         self.names = {}
 
@@ -49,7 +49,7 @@ class Log:
             self.file.write(line)
 
     def topic(self, name):
-        """A topic was made; gives its number."""
+        """Logs the creation of a topic and returns its number."""
         self.names[name] = number = next(self.topics)
         self.say("topic", number)
         return number
@@ -64,14 +64,14 @@ class Log:
 
 
 class Stream:
-    """What a producer sends to one partition."""
+    """The sequence of values that one producer sends to one partition."""
 
     def __init__(self, log, topic, partition, kind="idempotent"):
         self.log, self.topic, self.partition = log, topic, partition
         self.number, self.next = log.stream(topic, partition, kind), 0
 
     def take(self, count):
-        """The numbers of the next values, which are about to be sent."""
+        """Returns the numbers of the next values to send."""
         first = self.number << 32 | self.next
         self.next += count
         self.log.say("sent", self.number, first, count)
@@ -79,7 +79,7 @@ class Stream:
 
 
 def log_read(log, topic, partition, start, messages):
-    """Logs a read of one partition from `start` on; gives the offset behind it."""
+    """Logs a read of one partition from `start`. Returns the next offset."""
     runs, after = [], start
     for message in messages:
         number, offset = number_of(message.value()), message.offset()
@@ -95,7 +95,7 @@ def log_read(log, topic, partition, start, messages):
 
 
 def by_partition(messages):
-    """The records of a poll by topic and partition; errors that are no end of a partition pass by themselves."""
+    """Groups polled records by topic and partition. Ignores errors, which are transient."""
     found = collections.defaultdict(list)
     for message in messages:
         if message.error() is None:
@@ -104,7 +104,7 @@ def by_partition(messages):
 
 
 def config_of(port):
-    """What every client is told."""
+    """Returns the settings shared by all clients."""
     return {
         "bootstrap.servers": f"127.0.0.1:{port}",
         "reconnect.backoff.ms": 50,
@@ -126,45 +126,45 @@ def reader_of(config, **more):
 
 
 class Clients:
-    """All of them, each on a thread that ends when `stop` is set."""
+    """Runs all clients, each on a thread that exits when `stop` is set."""
 
     def __init__(self, port, log, scale, seed):
         self.port, self.log, self.scale, self.seed = port, log, scale, seed
         self.stop, self.threads, self.failures = threading.Event(), [], []
         self.config = config_of(port)
-        # Processes of groups that had to be ended.
+        # Number of group processes that hung and were killed.
         self.stuck_groups = 0
         self.admin = AdminClient(self.config)
-        self.upkeep = Upkeep(self)
+        self.maintenance = Maintenance(self)
 
     # --- topics ---
 
     def create(self, name, partitions):
-        """Makes a topic, whatever it takes; gives its number."""
+        """Creates a topic, with retries. Returns its number."""
         return self.create_all([name], partitions)[0]
 
     def create_all(self, names, partitions):
-        left, end = set(names), time.monotonic() + PATIENCE_S
+        left, end = set(names), time.monotonic() + TIMEOUT_S
         while left:
-            for name, answer in self.admin.create_topics([NewTopic(n, partitions, 1) for n in sorted(left)]).items():
-                if self.done(answer, KafkaError.TOPIC_ALREADY_EXISTS):
+            for name, response in self.admin.create_topics([NewTopic(n, partitions, 1) for n in sorted(left)]).items():
+                if self.done(response, KafkaError.TOPIC_ALREADY_EXISTS):
                     left.discard(name)
             if left and time.monotonic() > end:
-                raise TimeoutError(f"topics cannot be made: {sorted(left)[:3]}")
+                raise TimeoutError(f"topics cannot be created: {sorted(left)[:3]}")
         return [self.log.topic(name) for name in names]
 
     def delete(self, name):
-        number, end = self.log.names.pop(name), time.monotonic() + PATIENCE_S
+        number, end = self.log.names.pop(name), time.monotonic() + TIMEOUT_S
         self.log.say("deleting", number)
         while not self.done(self.admin.delete_topics([name])[name], KafkaError.UNKNOWN_TOPIC_OR_PART):
             if time.monotonic() > end:
                 raise TimeoutError(f"topic {name} cannot be deleted")
         self.log.say("deleted", number)
 
-    def done(self, answer, already):
-        """Whether it is done, be it by an earlier try whose answer was lost."""
+    def done(self, response, already):
+        """Returns True if the operation succeeded, possibly in an earlier attempt whose response was lost."""
         try:
-            answer.result(PATIENCE_S)
+            response.result(TIMEOUT_S)
         except KafkaException as error:
             if error.args[0].code() != already:
                 time.sleep(0.2)
@@ -186,7 +186,7 @@ class Clients:
         )
 
     def send(self, producer, topic, stream, sizes, produced):
-        """Sends one value of each size; what is acknowledged goes to the log, and its number into `produced`."""
+        """Sends one value of each size. Logs acknowledged values and adds their numbers to `produced`."""
         numbers = stream.take(len(sizes))
 
         def delivered(number, error, message):
@@ -211,13 +211,13 @@ class Clients:
             producer.poll(0)
 
     def flush(self, producer, what):
-        if producer.flush(PATIENCE_S):
-            self.log.broken("Stuck", what, "is not acknowledged after", PATIENCE_S, "s")
+        if producer.flush(TIMEOUT_S):
+            self.log.broken("Stuck", what, "is not acknowledged after", TIMEOUT_S, "s")
 
     def idempotent(self, number):
-        """An idempotent producer at an even rate, of bursts to one partition after another."""
-        chance = random.Random(self.seed * 100 + number)
-        topic, fatal, streams = self.log.names[JUDGED], [], {}
+        """Runs an idempotent producer at a steady rate, sending bursts to one partition at a time."""
+        rng = random.Random(self.seed * 100 + number)
+        topic, fatal, streams = self.log.names[CHECKED], [], {}
         codec = ["lz4", "zstd", "none", "gzip", "snappy"][number % 5]
         settings = {
             "compression.type": codec,
@@ -225,11 +225,11 @@ class Clients:
         }
         producer = self.producer(**settings)
         while not self.stop.is_set():
-            partition, count = chance.randrange(JUDGED_PARTITIONS), chance.randrange(1, 60)
+            partition, count = rng.randrange(CHECKED_PARTITIONS), rng.randrange(1, 60)
             if partition not in streams:
                 streams[partition] = Stream(self.log, topic, partition)
-            sizes = [chance.choice((0, 10, 100, 100, 300, 1000)) for _ in range(count)]
-            self.send(producer, JUDGED, streams[partition], sizes, None)
+            sizes = [rng.choice((0, 10, 100, 100, 300, 1000)) for _ in range(count)]
+            self.send(producer, CHECKED, streams[partition], sizes, None)
             if fatal:
                 self.log.broken("Producer", f"producer {number}: {fatal[0]}")
                 producer, streams, fatal[:] = self.producer(**settings), {}, []
@@ -238,7 +238,8 @@ class Clients:
         self.flush(producer, f"producer {number}")
 
     def fill_idle(self):
-        """Two small records for each partition of the idle topics, and then one more a second somewhere."""
+        """Writes two small records to each idle partition. After that, the idle topics get one record per second in
+        total."""
         names = [f"idle-{n}" for n in range(IDLE_TOPICS)]
         numbers = self.create_all(names, IDLE_PARTITIONS)
         producer, streams = self.producer(), []
@@ -250,18 +251,18 @@ class Clients:
         return producer, streams
 
     def touch_idle(self, producer, streams):
-        chance = random.Random(self.seed)
+        rng = random.Random(self.seed)
         while not self.stop.is_set():
-            name, stream = chance.choice(streams)
+            name, stream = rng.choice(streams)
             self.send(producer, name, stream, [20], None)
             producer.poll(0)
             self.stop.wait(1)
         self.flush(producer, "an idle topic")
 
-    # --- topics made and deleted ---
+    # --- topic creation and deletion ---
 
     def short_lived(self):
-        """A topic is made, written, read back whole and deleted, then made again by the same name."""
+        """Repeatedly creates, writes, reads back and deletes a topic with the same name."""
         for turn in itertools.count():
             if self.stop.wait(3 * self.scale):
                 return
@@ -283,8 +284,10 @@ class Clients:
         return reader_of(self.config, **more)
 
     def read_whole(self, topics, log_as=None):
-        """Reads topics {name: partitions} from their start to their end; gives {name: [(offset, number)]} and logs it,
-        with `log_as(topic, partition, [(offset, number)])` if given."""
+        """Reads the topics {name: partitions} completely and returns {name: [(offset, number)]}.
+
+        Logs the reads, through `log_as(topic, partition, [(offset, number)])` if given.
+        """
         reader = self.reader(**({"isolation.level": "read_uncommitted", "enable.partition.eof": True}))
         parts = [TopicPartition(name, p, 0) for name, count in topics.items() for p in range(count)]
         reader.assign(parts)
@@ -304,43 +307,42 @@ class Clients:
                     places[name, partition] = log_read(self.log, topic, partition, place, records)
                 found[name] += [(m.offset(), number_of(m.value())) for m in records]
                 progress = time.monotonic()
-            if time.monotonic() - progress > PATIENCE_S:
-                self.log.broken("Stuck", "reading back stands still at", *sorted(left)[0])
+            if time.monotonic() - progress > TIMEOUT_S:
+                self.log.broken("Stuck", "the read-back stalled at", *sorted(left)[0])
                 break
         reader.close()
         return found
 
     def live(self):
-        """Reads the judged topic from its start and goes along; now and then it asks for an end."""
-        reader, topic, turn = self.reader(), self.log.names[JUDGED], itertools.count()
-        reader.assign([TopicPartition(JUDGED, p, 0) for p in range(JUDGED_PARTITIONS)])
-        places, asked = [0] * JUDGED_PARTITIONS, time.monotonic()
+        """Tails the checked topic from its start, and occasionally requests an end offset."""
+        reader, topic, turn = self.reader(), self.log.names[CHECKED], itertools.count()
+        reader.assign([TopicPartition(CHECKED, p, 0) for p in range(CHECKED_PARTITIONS)])
+        places, asked = [0] * CHECKED_PARTITIONS, time.monotonic()
         while not self.stop.is_set():
             for (_, partition), records in by_partition(reader.consume(500, 0.5)).items():
                 places[partition] = log_read(self.log, topic, partition, places[partition], records)
             if time.monotonic() - asked > 1:
-                self.ask_end(reader, topic, next(turn) % JUDGED_PARTITIONS)
+                self.ask_end(reader, topic, next(turn) % CHECKED_PARTITIONS)
                 asked = time.monotonic()
         reader.close()
 
     def ask_end(self, reader, topic, partition):
-        question = next(self.log.questions)
-        self.log.say("asks", question, topic, partition)
+        request_id = next(self.log.request_ids)
+        self.log.say("asks", request_id, topic, partition)
         try:
-            _, end = reader.get_watermark_offsets(TopicPartition(JUDGED, partition), timeout=5)
+            _, end = reader.get_watermark_offsets(TopicPartition(CHECKED, partition), timeout=5)
         except KafkaException:
             return
-        self.log.say("end", question, topic, partition, end)
+        self.log.say("end", request_id, topic, partition, end)
 
-    # --- groups that come and go ---
+    # --- groups with changing members ---
 
     def group(self, protocol):
-        """Keeps a process with the members of a group, which see in group.py, and logs what it says. One that is silent
-        for long is ended, and another goes on."""
+        """Runs group.py in a child process and logs its events. Replaces the process if it becomes unresponsive."""
         while not self.stop.is_set():
-            words = [self.port, f"group-{protocol}", protocol, self.seed, self.scale, self.log.names[JUDGED]]
-            # Questions that nobody else asks.
-            words.append(next(self.log.questions) << 32)
+            words = [self.port, f"group-{protocol}", protocol, self.seed, self.scale, self.log.names[CHECKED]]
+            # Give each process a distinct range of request ids.
+            words.append(next(self.log.request_ids) << 32)
             command = [sys.executable, str(HERE / "group.py"), *map(str, words)]
             members = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             try:
@@ -350,29 +352,29 @@ class Clients:
                 members.wait()
 
     def listen(self, members):
-        """Until they have ended, which they may only when they are asked to."""
+        """Logs the process's events until it exits. An exit that was not requested is an error."""
         rest, heard = b"", time.monotonic()
         while True:
             if self.stop.is_set() and not members.stdin.closed:
                 members.stdin.close()
             if not select.select([members.stdout], [], [], 0.5)[0]:
-                if time.monotonic() - heard > PATIENCE_S:
+                if time.monotonic() - heard > TIMEOUT_S:
                     self.stuck_groups += 1
                     return
                 continue
-            said, heard = os.read(members.stdout.fileno(), 1 << 16), time.monotonic()
-            if not said:
+            printed, heard = os.read(members.stdout.fileno(), 1 << 16), time.monotonic()
+            if not printed:
                 if members.wait() or not self.stop.is_set():
-                    raise ChildProcessError(f"the members of a group ended with status {members.returncode}")
+                    raise ChildProcessError(f"the members of a group exited with status {members.returncode}")
                 return
-            *lines, rest = (rest + said).split(b"\n")
+            *lines, rest = (rest + printed).split(b"\n")
             for line in lines:
                 self.log.say(line.decode())
 
     # --- transactions ---
 
     def transactional(self, writer):
-        chance = random.Random(self.seed * 10 + writer)
+        rng = random.Random(self.seed * 10 + writer)
         settings = {"transactional.id": f"writer-{writer}", "transaction.timeout.ms": 600000}
         topic, stream, count = self.log.names[LEDGER], next(self.log.streams), itertools.count()
         producer = None
@@ -383,12 +385,12 @@ class Clients:
                 continue
             transaction = next(self.log.transactions)
             self.log.say("begin", transaction, writer)
-            if not self.transaction(producer, transaction, chance, topic, stream, count):
+            if not self.transaction(producer, transaction, rng, topic, stream, count):
                 producer = None
-            self.stop.wait(chance.uniform(0, 0.4))
+            self.stop.wait(rng.uniform(0, 0.4))
 
     def transactional_producer(self, settings):
-        producer, end = Producer(self.config | {"linger.ms": 2} | settings), time.monotonic() + PATIENCE_S
+        producer, end = Producer(self.config | {"linger.ms": 2} | settings), time.monotonic() + TIMEOUT_S
         while not self.stop.is_set():
             try:
                 producer.init_transactions(10)
@@ -401,22 +403,22 @@ class Clients:
                     end = float("inf")
         return None
 
-    def transaction(self, producer, transaction, chance, topic, stream, count):
-        """One transaction; false if its producer is of no more use."""
+    def transaction(self, producer, transaction, rng, topic, stream, count):
+        """Runs one transaction. Returns False if the producer must be replaced."""
 
         def placed(number, error, message):
             if error is None:
                 self.log.say("placed", number, message.offset())
 
-        commit, asked_to_commit = chance.random() < 0.8, False
+        commit, asked_to_commit = rng.random() < 0.8, False
         try:
             producer.begin_transaction()
-            for _ in range(chance.randrange(1, 12)):
-                number, partition = stream << 32 | next(count), chance.randrange(LEDGER_PARTITIONS)
+            for _ in range(rng.randrange(1, 12)):
+                number, partition = stream << 32 | next(count), rng.randrange(LEDGER_PARTITIONS)
                 self.log.say("within", transaction, number, topic, partition)
                 done = lambda error, message, number=number: placed(number, error, message)
                 producer.produce(LEDGER, value_of(number, 50), partition=partition, on_delivery=done)
-            producer.flush(PATIENCE_S)
+            producer.flush(TIMEOUT_S)
         except KafkaException as error:
             if error.args[0].fatal():
                 return False
@@ -426,7 +428,8 @@ class Clients:
                 self.log.say("ending", transaction, "commit" if commit else "abort")
                 asked_to_commit |= commit
                 producer.commit_transaction(30) if commit else producer.abort_transaction(30)
-                # After a commit whose outcome is unknown an abort tells nothing.
+                # After a commit with an unknown outcome, a successful abort does not prove that the transaction was
+                # aborted.
                 if commit or not asked_to_commit:
                     self.log.say("ended", transaction, "commit" if commit else "abort")
                 return True
@@ -451,12 +454,12 @@ class Clients:
                 self.log.say("garbage", topic, partition, offset)
         self.log.say("shown", topic, partition, *itertools.chain(*(pair for pair in pairs if pair[1] is not None)))
 
-    # --- connections that do little ---
+    # --- idle and slow connections ---
 
     def idle_connections(self):
-        """Many connections, each of which asks something every half minute."""
+        """Holds many connections that each send a request every 30 s."""
         api_versions = struct.pack(">hhih", 18, 0, 1, 4) + b"soak"
-        ask = struct.pack(">i", len(api_versions)) + api_versions
+        request = struct.pack(">i", len(api_versions)) + api_versions
         sockets = [None] * IDLE_CONNECTIONS
         for turn in itertools.count():
             if self.stop.wait(0.02 if None in sockets else 30 / IDLE_CONNECTIONS):
@@ -465,7 +468,7 @@ class Clients:
             try:
                 if sockets[place] is None:
                     sockets[place] = socket.create_connection(("127.0.0.1", self.port), 5)
-                sockets[place].sendall(ask)
+                sockets[place].sendall(request)
                 if not sockets[place].recv(65536):
                     raise EOFError
             except (OSError, EOFError):
@@ -474,15 +477,15 @@ class Clients:
                 sockets[place] = None
 
     def slow_readers(self):
-        """Each asks for much, and takes a little of it now and then."""
+        """Runs consumers that request large fetches and read the responses slowly."""
         readers = {}
         while not self.stop.wait(0.2):
             try:
                 while len(readers) < SLOW_READERS:
                     client = wire.Client(self.port, timeout=5, receive_buffer=4096)
-                    parts = [(p, 0) for p in range(JUDGED_PARTITIONS)]
+                    parts = [(p, 0) for p in range(CHECKED_PARTITIONS)]
                     readers[client.socket] = [client, 0]
-                    client.send(*wire.FETCH, wire.fetch(JUDGED, parts, partition_max_bytes=8 << 20))
+                    client.send(*wire.FETCH, wire.fetch(CHECKED, parts, partition_max_bytes=8 << 20))
                 ready, _, _ = select.select(list(readers), [], [], 0)
                 for waiting in ready:
                     reader = readers[waiting]
@@ -497,13 +500,13 @@ class Clients:
                 readers = {}
                 self.stop.wait(0.5)
 
-    # --- all of them ---
+    # --- startup and shutdown ---
 
     def prepare(self):
-        """Makes the topics, and fills those that stay idle."""
-        self.create(JUDGED, JUDGED_PARTITIONS)
+        """Creates the topics and fills the idle ones."""
+        self.create(CHECKED, CHECKED_PARTITIONS)
         self.create(LEDGER, LEDGER_PARTITIONS)
-        self.upkeep.prepare()
+        self.maintenance.prepare()
         self.idle = self.fill_idle()
 
     def start(self):
@@ -511,33 +514,33 @@ class Clients:
         jobs += [lambda w=w: self.transactional(w) for w in (1, 2)]
         jobs += [lambda p=p: self.group(p) for p in ("classic", "consumer")]
         jobs += [self.live, self.committed_reader, self.short_lived, self.idle_connections, self.slow_readers]
-        jobs += [lambda: self.touch_idle(*self.idle), self.upkeep.write_table, self.upkeep.write_ring]
+        jobs += [lambda: self.touch_idle(*self.idle), self.maintenance.write_table, self.maintenance.write_ring]
         for job in jobs:
             self.threads.append(threading.Thread(target=self.guarded, args=(job,), daemon=True))
             self.threads[-1].start()
 
     def guarded(self, job):
-        # Of this thread alone, and of the programs that it starts: the broker goes first.
+        # Lower the priority of this thread and its child processes, in favor of the broker.
         os.nice(5)
         try:
             job()
-        except Exception as error:  # told by whoever runs the clients
+        except Exception as error:  # reported by the main thread
             where = traceback.extract_tb(error.__traceback__)[-1]
             self.failures.append(f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})")
 
     def end(self):
-        """All stop; what the broker owes is waited for."""
+        """Stops all clients and waits for outstanding responses."""
         self.stop.set()
-        deadline = time.monotonic() + 2 * PATIENCE_S
+        deadline = time.monotonic() + 2 * TIMEOUT_S
         for thread in self.threads:
             thread.join(max(0.1, deadline - time.monotonic()))
             if thread.is_alive():
-                self.failures.append("a client does not end")
+                self.failures.append("a client did not stop")
 
     def sweep(self):
-        """Everything that there is, read once more."""
+        """Reads all remaining data once more."""
         self.log.say("sweep")
-        self.read_whole({JUDGED: JUDGED_PARTITIONS} | {f"idle-{n}": IDLE_PARTITIONS for n in range(IDLE_TOPICS)})
+        self.read_whole({CHECKED: CHECKED_PARTITIONS} | {f"idle-{n}": IDLE_PARTITIONS for n in range(IDLE_TOPICS)})
         every = collections.defaultdict(dict)
 
         def note(topic, partition, pairs):
@@ -555,13 +558,13 @@ class Clients:
             hidden = ((offset, number) for offset, number in slots.items() if offset not in shown[partition])
             self.log.say("hidden", topic, partition, *itertools.chain(*hidden))
         self.log.say("swept", *self.log.names.values())
-        self.upkeep.check()
+        self.maintenance.check()
 
     def committed_offsets(self):
-        """Reads the ledger as readers of committed records do, to its end; the offsets that were shown."""
+        """Reads the ledger topic to its end with read_committed. Returns the delivered offsets."""
         reader = self.reader(**{"isolation.level": "read_committed", "enable.partition.eof": True})
         reader.assign([TopicPartition(LEDGER, p, 0) for p in range(LEDGER_PARTITIONS)])
-        left, shown, end = set(range(LEDGER_PARTITIONS)), collections.defaultdict(set), time.monotonic() + PATIENCE_S
+        left, shown, end = set(range(LEDGER_PARTITIONS)), collections.defaultdict(set), time.monotonic() + TIMEOUT_S
         while left and time.monotonic() < end:
             messages = reader.consume(2000, 0.2)
             for (_, partition), records in by_partition(messages).items():
@@ -570,6 +573,6 @@ class Clients:
             ended = [m for m in messages if m.error() is not None and m.error().code() == KafkaError._PARTITION_EOF]
             left -= {m.partition() for m in ended}
         if left:
-            self.log.broken("Stuck", "the committed records of partition", min(left), "have no end")
+            self.log.broken("Stuck", "the committed records of partition", min(left), "could not be read to the end")
         reader.close()
         return shown

@@ -1,9 +1,10 @@
-"""The members of one group, up to three, each for a while; they share the judged topic out and commit how far they are.
+"""Runs up to three short-lived members of one group, which consume the checked topic and commit offsets.
 
-A process of its own: librdkafka 2.16 may wait for itself for ever when a member leaves, which holds up all threads of its
-process. What is to be logged goes to standard output, a line an event; the members leave when standard input ends.
+This is a separate process because librdkafka 2.16 can deadlock when a member leaves, which blocks all threads. Events
+go to standard output, one per line. The members leave when standard input closes.
 
-  group.py PORT GROUP PROTOCOL SEED SCALE TOPIC FIRST_QUESTION"""
+    group.py PORT GROUP PROTOCOL SEED SCALE TOPIC FIRST_REQUEST_ID
+"""
 
 import itertools
 import random
@@ -13,16 +14,16 @@ import time
 
 from confluent_kafka import OFFSET_INVALID, KafkaException, TopicPartition
 
-from clients import JUDGED, by_partition, config_of, log_read, reader_of
+from clients import CHECKED, by_partition, config_of, log_read, reader_of
 
 MEMBERS = 3
 
 
 class Lines:
-    """The log of whoever has started this."""
+    """Forwards events to the parent process's log."""
 
-    def __init__(self, first_question):
-        self.questions = itertools.count(first_question)
+    def __init__(self, first_request_id):
+        self.request_ids = itertools.count(first_request_id)
 
     def say(self, *words):
         print(*words, flush=True)
@@ -34,25 +35,25 @@ class Member:
         more = {"group.id": group, "auto.offset.reset": "earliest", "group.protocol": protocol}
         if protocol == "classic":
             more |= {"partition.assignment.strategy": "cooperative-sticky", "heartbeat.interval.ms": 500}
-            # One thread drives them all: a commit behind a member's JoinGroup waits for the others, which only it would let
-            # join. The broker goes on without them after this.
+            # One thread drives all members. A commit queued after a JoinGroup blocks that thread, so the other members
+            # cannot rejoin. After this timeout, the broker completes the rebalance without them.
             more |= {"max.poll.interval.ms": 15000, "session.timeout.ms": 10000}
         self.consumer = reader_of(config, **more)
-        self.consumer.subscribe([JUDGED], on_assign=self.assigned, on_revoke=self.revoked, on_lost=self.revoked)
+        self.consumer.subscribe([CHECKED], on_assign=self.assigned, on_revoke=self.revoked, on_lost=self.revoked)
 
     def assigned(self, consumer, partitions):
-        """A member begins where the group's offset is, which it asks for itself."""
-        questions = [next(self.log.questions) for _ in partitions]
-        for question, part in zip(questions, partitions):
-            self.log.say("asks-offset", question, self.group, self.topic, part.partition)
+        """Fetches the group's committed offsets explicitly and starts the member there."""
+        request_ids = [next(self.log.request_ids) for _ in partitions]
+        for request_id, part in zip(request_ids, partitions):
+            self.log.say("asks-offset", request_id, self.group, self.topic, part.partition)
         try:
             found = consumer.committed(partitions, timeout=20)
         except KafkaException:
             self.until = 0
             return consumer.incremental_assign(partitions)
-        for question, part in zip(questions, found):
+        for request_id, part in zip(request_ids, found):
             offset = -1 if part.offset == OFFSET_INVALID else part.offset
-            self.log.say("offset", question, self.group, self.topic, part.partition, offset)
+            self.log.say("offset", request_id, self.group, self.topic, part.partition, offset)
             self.places[part.partition] = part.offset = max(0, offset)
         consumer.incremental_assign(found)
 
@@ -62,32 +63,32 @@ class Member:
         consumer.incremental_unassign(partitions)
 
     def poll(self):
-        """Reads a little and commits it; false if the member is of no more use."""
+        """Consumes a few records and commits. Returns False if the member must be replaced."""
         for (_, partition), records in by_partition(self.consumer.consume(300, 0.05)).items():
             if partition not in self.places:
                 continue
             self.places[partition] = log_read(self.log, self.topic, partition, self.places[partition], records)
-            offset = TopicPartition(JUDGED, partition, self.places[partition])
+            offset = TopicPartition(CHECKED, partition, self.places[partition])
             self.log.say("commit", self.group, self.topic, partition, offset.offset)
             try:
-                answer = self.consumer.commit(offsets=[offset], asynchronous=False)
+                response = self.consumer.commit(offsets=[offset], asynchronous=False)
             except KafkaException:
-                # Whether it was committed nobody knows: another member goes on from what the group says.
+                # The commit's outcome is unknown. Another member resumes from the group's committed offset.
                 return False
-            if answer[0].error is not None:
+            if response[0].error is not None:
                 return False
             self.log.say("committed", self.group, self.topic, partition, offset.offset)
         return True
 
 
 def main():
-    port, group, protocol, seed, scale, topic, first_question = sys.argv[1:]
-    log, chance, stop = Lines(int(first_question)), random.Random(f"{seed}{protocol}"), threading.Event()
+    port, group, protocol, seed, scale, topic, first_request_id = sys.argv[1:]
+    log, rng, stop = Lines(int(first_request_id)), random.Random(f"{seed}{protocol}"), threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), stop.set()), daemon=True).start()
     members = []
     while not stop.is_set():
-        if len(members) < MEMBERS and chance.random() < 0.3:
-            until = time.monotonic() + chance.uniform(5, 40) * float(scale)
+        if len(members) < MEMBERS and rng.random() < 0.3:
+            until = time.monotonic() + rng.uniform(5, 40) * float(scale)
             members.append(Member(config_of(port), log, int(topic), group, protocol, until))
         for member in list(members):
             if not member.poll() or time.monotonic() > member.until:

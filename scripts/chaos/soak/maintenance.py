@@ -1,5 +1,4 @@
-"""Two topics that are written while the broker keeps them small: a table, which is compacted, and a ring, which keeps its
-newest records alone."""
+"""Load for compaction and retention: a compacted topic (the table) and a topic with a size limit (the ring)."""
 
 import collections
 import itertools
@@ -14,23 +13,23 @@ from values import number_of, value_of
 TABLE, TABLE_PARTITIONS, KEYS = "table", 4, 1000
 RING = "ring"
 RING_BYTES, SEGMENT_BYTES = 4 << 20, 1 << 20
-# From so many bytes on a topic must have been made smaller.
+# Once this many bytes are written, the broker must have cleaned the topic.
 MUCH = 16 << 20
 VERSION = "version"
 
 
 class Key:
-    """What is known of a key's values, which are numbered."""
+    """Tracks the numbered values written for one key."""
 
     def __init__(self):
         self.sent, self.acked, self.last_tombstone = 0, 0, 0
 
 
-class Upkeep:
+class Maintenance:
     def __init__(self, clients):
         self.clients, self.log = clients, clients.log
         self.keys = collections.defaultdict(Key)
-        # Of the ring: numbers by offset.
+        # The ring's value numbers, by offset.
         self.ring_acked = {}
         self.written = collections.Counter()
 
@@ -39,13 +38,13 @@ class Upkeep:
         table = common | {"cleanup.policy": "compact", "delete.retention.ms": "5000", "min.cleanable.dirty.ratio": "0.2"}
         topics = [NewTopic(TABLE, TABLE_PARTITIONS, 1, config=table),
                   NewTopic(RING, 1, 1, config=common | {"retention.bytes": str(RING_BYTES)})]
-        for answer in self.clients.admin.create_topics(topics).values():
-            answer.result(60)
+        for response in self.clients.admin.create_topics(topics).values():
+            response.result(60)
 
     # --- writers ---
 
     def write(self, what, produce):
-        """Some at a time, until all clients stop."""
+        """Produces small bursts until the clients stop."""
         producer = self.clients.producer(**{"compression.type": "none"})
         while not self.clients.stop.is_set():
             for _ in range(50):
@@ -58,13 +57,13 @@ class Upkeep:
         self.clients.flush(producer, what)
 
     def write_table(self):
-        chance = random.Random(self.clients.seed * 100 + 50)
+        rng = random.Random(self.clients.seed * 100 + 50)
 
         def produce(producer):
-            name = chance.randrange(KEYS)
+            name = rng.randrange(KEYS)
             key = self.keys[name]
-            number, is_tombstone = key.sent + 1, chance.random() < 0.05
-            value = None if is_tombstone else value_of(number, chance.choice((100, 400)))
+            number, is_tombstone = key.sent + 1, rng.random() < 0.05
+            value = None if is_tombstone else value_of(number, rng.choice((100, 400)))
 
             def delivered(error, _message):
                 if error is None:
@@ -94,7 +93,7 @@ class Upkeep:
 
         self.write("the ring", produce)
 
-    # --- what is there in the end ---
+    # --- final checks ---
 
     def check(self):
         self.check_table()
@@ -111,7 +110,7 @@ class Upkeep:
             found[name] = number
             count += 1
         for name, key in self.keys.items():
-            # One that is gone had a tombstone after all that it must have.
+            # A key may be absent only if a tombstone followed its last acknowledged value.
             is_gone = found[name] == 0 and key.last_tombstone >= key.acked
             if found[name] < key.acked and not is_gone:
                 self.log.broken("Lost", TABLE, "key", name, "has value", found[name], "and", key.acked, "was acknowledged")
@@ -131,7 +130,7 @@ class Upkeep:
         print(f"the ring: {len(found)} records are left, from offset {start} on")
 
     def read(self, parts):
-        """All records, from where the partitions begin."""
+        """Reads all records from the log start offsets."""
         reader = self.clients.reader(**{"enable.partition.eof": True, "auto.offset.reset": "earliest"})
         for part in parts:
             part.offset = reader.get_watermark_offsets(part, 60)[0]
@@ -144,5 +143,5 @@ class Upkeep:
                 elif message.error().code() == KafkaError._PARTITION_EOF:
                     left -= 1
         if left:
-            self.log.broken("Stuck", parts[0].topic, "has no end")
+            self.log.broken("Stuck", parts[0].topic, "could not be read to the end")
         reader.close()

@@ -1,4 +1,4 @@
-"""The body of soak.sh, which see: a broker, its load by the minute, kills, figures and verdicts."""
+"""Implements soak.sh: runs the broker and its load, injects kills, samples statistics and checks the results."""
 
 import argparse
 import json
@@ -19,49 +19,49 @@ from stats import Row, Sample
 
 HERE = pathlib.Path(__file__).resolve().parent
 MEMORY_MIB = 512
-# Hot are the bulk and the small topic, the judged one, the ledger, the table and the ring, a short-lived one, and a
-# partition of each coordinator's topic for each group and writer.
+# Active partitions: the bulk, small, checked, ledger, table and ring topics, one short-lived topic, and one coordinator
+# partition per group and transactional producer.
 BULK_PARTITIONS, SMALL_PARTITIONS = 24, 12
 HOT = BULK_PARTITIONS + SMALL_PARTITIONS + 8 + 4 + 5 + 4 + 4
-# Of a minute: when bulk is written, when small records are, and when both are read back, in shares of it.
+# Schedule of the bulk writes, the small writes and the read-back, as fractions of a minute.
 BULK_SHARE, SMALL_SHARE, READ_AT = 0.33, 0.17, 0.6
 BULK_MB_PER_S, SMALL_PER_S = 76, 4000
 
 
 class Broker:
-    """The broker's process, life after life on the same data."""
+    """The broker process, restarted on the same data after each kill."""
 
     def __init__(self, binary, work):
         self.binary, self.data, self.log = binary, work / "data", work / "broker.log"
         self.port, self.metrics_port = free_port(), free_port()
         options = subprocess.run([binary, "serve", "--help"], capture_output=True, text=True).stdout
         self.serves_metrics = "--metrics" in options
-        self.process, self.peak_mib, self.lives, self.slowest_start = None, 0.0, 0, 0.0
-        # Set while it takes connections.
+        self.process, self.peak_mib, self.incarnations, self.slowest_start = None, 0.0, 0, 0.0
+        # Set while the broker accepts connections.
         self.up = threading.Event()
 
     def start(self):
         command = [self.binary, "serve", "--data-dir", self.data, "--listen", f"127.0.0.1:{self.port}"]
         command += ["--memory", f"{MEMORY_MIB}MiB", "--set", "group.initial.rebalance.delay.ms=100"]
-        # A producer that still knows a deleted topic asks for it, and would make it anew with one partition.
+        # Otherwise a producer's metadata request would recreate a deleted topic with one partition.
         command += ["--set", "auto.create.topics.enable=false"]
         command += ["--set", "log.retention.check.interval.ms=10000", "--set", "log.cleaner.backoff.ms=5000"]
         command += ["--metrics", f"127.0.0.1:{self.metrics_port}"] if self.serves_metrics else []
         began = time.monotonic()
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([str(word) for word in command], stdout=log, stderr=log)
-        while not answers(self.port):
+        while not responds(self.port):
             if self.process.poll() is not None or time.monotonic() - began > 60:
-                raise Ended(f"the broker does not start: {self.last_words()}")
+                raise Ended(f"the broker failed to start: {self.last_message()}")
             time.sleep(0.02)
-        self.lives += 1
+        self.incarnations += 1
         self.up.set()
         self.slowest_start = max(self.slowest_start, time.monotonic() - began)
 
     def watch(self):
-        """Notes the most memory of this life."""
+        """Records the peak memory of the current process."""
         if self.process.poll() is not None:
-            raise Ended(f"the broker ended by itself, status {self.process.returncode}: {self.last_words()}")
+            raise Ended(f"the broker exited unexpectedly, status {self.process.returncode}: {self.last_message()}")
         self.peak_mib = max(self.peak_mib, stats.status(self.process.pid, "VmHWM"))
 
     def sample(self, at):
@@ -80,7 +80,7 @@ class Broker:
         except subprocess.TimeoutExpired:
             return None
 
-    def last_words(self):
+    def last_message(self):
         return " ".join(self.log.read_text(errors="replace").split("\n")[-4:])[-500:]
 
     def disk_gb(self):
@@ -95,7 +95,7 @@ class Broker:
 
 
 class Ended(Exception):
-    """The run cannot go on."""
+    """The run cannot continue."""
 
 
 def free_port():
@@ -104,15 +104,18 @@ def free_port():
         return probe.getsockname()[1]
 
 
-def answers(port):
+def responds(port):
     with socket.socket() as probe:
         probe.settimeout(1)
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 class Bulk:
-    """Loadgen's part of the load, minute by minute: a burst of large batches, one of small records, both read back, and
-    the topics of the minute before deleted. Loadgen verifies what it is answered and reads; what it finds goes to the log."""
+    """The loadgen workload.
+
+    Each minute it writes a burst of large batches and a burst of small records, reads both back, and deletes the
+    previous minute's topics. Errors that loadgen detects go to the event log.
+    """
 
     def __init__(self, broker, clients, loadgen, work, minute_s):
         self.broker, self.clients, self.loadgen, self.work, self.minute_s = broker, clients, loadgen, work, minute_s
@@ -145,7 +148,7 @@ class Bulk:
         self.old = [topic for topic, acked in written if acked is not None]
 
     def write(self, topic, options):
-        """The records that were acknowledged; None if there is no such topic."""
+        """Returns the number of acknowledged records, or None if the topic was not created."""
         if self.clients.stop.is_set():
             return None
         report, disturbed = self.call("produce", topic, options)
@@ -171,33 +174,33 @@ class Bulk:
             return self.clients.log.broken("Stuck", topic, "cannot be read back")
         for failure in report["failures"]["first"]:
             kinds = {"records are missing": "Lost", "duplicate": "Duplicate", "corrupt": "Corrupt", "CRC": "Corrupt"}
-            kind = next((kind for said, kind in kinds.items() if said in failure), "Stuck")
+            kind = next((kind for printed, kind in kinds.items() if printed in failure), "Stuck")
             self.clients.log.broken(kind, topic, failure)
         read = report["records_with_warmup"]
         if read < acked and not self.clients.stop.is_set():
             self.clients.log.broken("Lost", topic, f"has {read} records of {acked} that were acknowledged")
 
     def call(self, command, topic, options):
-        """Runs loadgen; its report, if it has one, and whether the broker was killed meanwhile."""
+        """Runs loadgen. Returns its report, if any, and whether the broker was killed during the run."""
         while not self.broker.up.wait(0.1) and not self.clients.stop.is_set():
             pass
-        life, path = self.broker.lives, self.work / "loadgen.json"
+        incarnation, path = self.broker.incarnations, self.work / "loadgen.json"
         path.unlink(missing_ok=True)
         words = [self.loadgen, command, "--bootstrap", f"127.0.0.1:{self.broker.port}", "--topic", topic, "--quiet"]
         words += ["--json", path, *options.split()]
         self.running = subprocess.Popen(
             [str(word) for word in words], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
         )
-        said = self.running.communicate()[1]
-        disturbed = self.broker.lives != life or not self.broker.up.is_set()
+        printed = self.running.communicate()[1]
+        disturbed = self.broker.incarnations != incarnation or not self.broker.up.is_set()
         if path.exists() and path.stat().st_size:
             return json.loads(path.read_text()), disturbed
         if not disturbed and not self.clients.stop.is_set():
-            self.clients.log.broken("Stuck", topic, said.strip()[:300])
+            self.clients.log.broken("Stuck", topic, printed.strip()[:300])
         return None, disturbed
 
     def end(self):
-        """What runs is ended early, and counts as far as it went."""
+        """Interrupts the running loadgen. Its partial results still count."""
         if self.running is not None and self.running.poll() is None:
             self.running.terminate()
         self.thread.join(120)
@@ -206,10 +209,10 @@ class Bulk:
 class Soak:
     def __init__(self, options):
         self.seconds, self.options = options.hours * 3600, options
-        # A figure is taken by the minute; short runs have shorter ones.
+        # The sampling interval: one minute, or less in a short run.
         self.minute_s = min(60.0, max(10.0, self.seconds / 12))
         self.work = pathlib.Path(options.work or tempfile.mkdtemp(prefix="corelog-soak-"))
-        self.chance = random.Random(options.seed)
+        self.rng = random.Random(options.seed)
         self.broker = Broker(options.broker, self.work)
         self.rows, self.kills, self.began = [], [], time.monotonic()
         self.quiet_s = min(3600.0, self.seconds / 2) if self.seconds < 7200 else 3600.0
@@ -218,7 +221,7 @@ class Soak:
         return time.monotonic() - self.began
 
     def run(self):
-        """Whether all is well."""
+        """Runs the soak test. Returns True if all checks pass."""
         from clients import Clients, Log
 
         self.work.mkdir(parents=True, exist_ok=True)
@@ -243,10 +246,10 @@ class Soak:
         rest_after = stats.held(self.broker.process.pid, self.broker.data)
         self.broker.watch()
         status = self.broker.stop()
-        return self.judge(clients, (rest_before, rest_after), status)
+        return self.evaluate(clients, (rest_before, rest_after), status)
 
     def watch(self, clients):
-        """Samples by the minute, and kills, until the time is up."""
+        """Samples statistics and kills the broker until the time is up."""
         print(Row.HEAD, flush=True)
         before, disturbed = self.broker.sample(self.now()), True
         next_row, next_kill = self.minute_s, self.next_kill(self.quiet_s)
@@ -256,7 +259,7 @@ class Soak:
             if self.now() >= next_kill:
                 self.kill()
                 disturbed, next_kill = True, self.next_kill(self.now())
-                # What is counted begins anew with each life.
+                # Counters reset when the broker restarts.
                 before = self.broker.sample(self.now())
             if self.now() >= next_row and self.now() > before.at:
                 after = self.broker.sample(self.now())
@@ -267,37 +270,37 @@ class Soak:
                 raise Ended(f"a client failed: {clients.failures[0]}")
 
     def next_kill(self, after):
-        """Each five to ten minutes; in a short run once or twice."""
-        return after + self.chance.uniform(0.05, 0.1) * min(6000.0, self.seconds * 2)
+        """Schedules a kill every five to ten minutes, or one or two kills in a short run."""
+        return after + self.rng.uniform(0.05, 0.1) * min(6000.0, self.seconds * 2)
 
     def kill(self):
         self.kills.append(self.now())
         self.broker.kill()
-        time.sleep(self.chance.uniform(0, 2))
+        time.sleep(self.rng.uniform(0, 2))
         self.broker.start()
 
     def rest(self, clients):
-        """The topics of the last minutes go; the broker has a moment to give back what they and the clients took."""
+        """Deletes the remaining temporary topics and gives the broker time to release resources."""
         for topic in [name for name in clients.log.names if name.startswith(("bulk", "small", "temporary"))]:
             clients.delete(topic)
         time.sleep(min(10, self.minute_s))
 
-    def judge(self, clients, rest, status):
+    def evaluate(self, clients, rest, status):
         found = stats.verdicts(self.rows, self.seconds, MEMORY_MIB, self.broker.peak_mib, rest, HOT)
-        found.append(("clients run to their end", not clients.failures, "; ".join(clients.failures[:3]) or "they did"))
+        found.append(("all clients finish", not clients.failures, "; ".join(clients.failures[:3]) or "no failures"))
         if clients.stuck_groups:
-            text = f"{clients.stuck_groups} were silent for long and were ended: a client's fault, or the broker's"
+            text = f"{clients.stuck_groups} became unresponsive and were killed; the cause may be the client or the broker"
             found.append(("groups' members", None if clients.stuck_groups < 3 else False, text))
-        found.append(("the broker stops when asked", status == 0, f"status {status}"))
+        found.append(("the broker shuts down cleanly", status == 0, f"status {status}"))
         clients.log.file.close()
         with open(self.work / "events") as events:
-            said = subprocess.run([self.options.judge], stdin=events, capture_output=True, text=True)
-        print((said.stdout + said.stderr).strip())
-        last = (said.stdout.strip().split("\n") or [""])[-1]
-        found.append(("0 lost, 0 duplicated, 0 reordered", said.returncode == 0, last or "no verdict"))
+            printed = subprocess.run([self.options.checker], stdin=events, capture_output=True, text=True)
+        print((printed.stdout + printed.stderr).strip())
+        last = (printed.stdout.strip().split("\n") or [""])[-1]
+        found.append(("0 lost, 0 duplicated, 0 reordered", printed.returncode == 0, last or "no verdict"))
         print(f"{len(self.kills)} kills, the slowest start {self.broker.slowest_start:.2f} s")
         for name, holds, text in found:
-            print(f"{'told' if holds is None else 'pass' if holds else 'FAIL'}  {name}: {text}")
+            print(f"{'info' if holds is None else 'pass' if holds else 'FAIL'}  {name}: {text}")
         failed = sum(holds is False for _, holds, _ in found)
         print(f"soak: {sum(holds is True for _, holds, _ in found)} passed, {failed} failed")
         return failed == 0
@@ -310,20 +313,20 @@ class Soak:
             shutil.rmtree(self.work, ignore_errors=True)
         else:
             shutil.rmtree(self.broker.data, ignore_errors=True)
-            print(f"the log of events and the broker's are in {self.work}")
+            print(f"the event log and the broker log are in {self.work}")
 
 
-def self_test(judge):
-    """The judge and the verdicts must fail for a run with a fault, and for none without."""
+def self_test(checker):
+    """Verifies that the checks fail on planted faults and pass on a clean run."""
     wrong = stats.self_test()
     for log in sorted((HERE / "planted").glob("*")):
         with open(log) as events:
-            said = subprocess.run([judge], stdin=events, capture_output=True, text=True)
-        last = said.stdout.strip().split("\n")[-1]
+            printed = subprocess.run([checker], stdin=events, capture_output=True, text=True)
+        last = printed.stdout.strip().split("\n")[-1]
         wanted = (log.name == "clean", f"{0 if log.name == 'clean' else 1} {log.name}")
         counted = log.name == "clean" and last == "0 lost, 0 duplicated, 0 reordered" or wanted[1] in last
-        if said.returncode != (0 if wanted[0] else 1) or not counted:
-            wrong.append(f"{log.name}: status {said.returncode}, {last}{said.stderr}")
+        if printed.returncode != (0 if wanted[0] else 1) or not counted:
+            wrong.append(f"{log.name}: status {printed.returncode}, {last}{printed.stderr}")
     print("\n".join(wrong) or "self-test passed")
     return not wrong
 
@@ -332,12 +335,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("hours", type=float, nargs="?", default=2)
     parser.add_argument("--self-test", action="store_true")
-    for name in ("broker", "loadgen", "judge"):
+    for name in ("broker", "loadgen", "checker"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--work")
     parser.add_argument("--seed", type=int, default=int(time.time()))
     options = parser.parse_args()
-    if not self_test(options.judge):
+    if not self_test(options.checker):
         return 1
     if options.self_test:
         return 0
@@ -345,7 +348,7 @@ def main():
     try:
         well = soak.run()
     except Ended as why:
-        print(f"FAIL  the run comes to its end: {why}")
+        print(f"FAIL  the run was aborted: {why}")
         print("soak: 0 passed, 1 failed")
     finally:
         soak.clean_up(well)
@@ -353,10 +356,10 @@ def main():
 
 
 if __name__ == "__main__":
-    # So that the broker is ended too.
+    # Exit normally on a signal, so that the broker is stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     sys.stdout.reconfigure(line_buffering=True)
     status = main()
     sys.stdout.flush()
-    # A client that does not end must not hold the process up.
+    # A hung client thread must not keep the process alive.
     os._exit(status)

@@ -1,4 +1,4 @@
-"""Values that say their number, and whether they are whole."""
+"""Record values that contain their number and a checksum."""
 
 import zlib
 
@@ -10,7 +10,7 @@ def value_of(number, size):
 
 
 def number_of(value):
-    """The inverse; None if the value is damaged."""
+    """Returns a value's number, or None if the value is corrupt."""
     if value is None or value[-9:] != b" %08x" % zlib.crc32(value[:-9]):
         return None
     return int(value.split(b" ", 1)[0])

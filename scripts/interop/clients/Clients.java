@@ -45,14 +45,14 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * Groups of both protocols, transactions and the calls of admin consoles, through Apache Kafka's own Java client.
+ * Checks both group protocols, transactions and admin calls with Apache Kafka's Java client.
  *
- * <p>Called with the broker's address and a name that no earlier run had. Prints one line for each check,
- * {@code pass NAME} or {@code FAIL NAME: WHY}, and {@code end} last.
+ * <p>Arguments: the broker address and a unique run id. Prints {@code pass NAME} or {@code FAIL NAME: REASON} for each
+ * check, then {@code end}.
  */
 public final class Clients {
     private static final Duration SOON = Duration.ofMillis(100);
-    private static final long PATIENCE_MS = 60_000;
+    private static final long TIMEOUT_MS = 60_000;
 
     private static String bootstrap;
     private static String run;
@@ -69,22 +69,22 @@ public final class Clients {
         run = args[1];
         admin = Admin.create(common());
         for (String protocol : List.of("classic", "consumer")) {
-            check("group " + protocol + ": shared out, taken over, resumed", () -> group(protocol));
-            check("group " + protocol + ": a static member comes back unnoticed", () -> staticMember(protocol));
+            check("group " + protocol + ": assignment, rebalance, resume", () -> group(protocol));
+            check("group " + protocol + ": a static member rejoins without a rebalance", () -> staticMember(protocol));
         }
         check("group: from classic to consumer and back, online", Clients::conversion);
         check("group consumer: a broker-side regex follows new topics", Clients::regex);
         check("transactions: commit, abort, read_committed", Clients::commitAndAbort);
-        check("transactions: an open one holds readers back", Clients::openTransaction);
-        check("transactions: a fenced producer leaves nothing", Clients::fencing);
+        check("transactions: an open transaction blocks read_committed", Clients::openTransaction);
+        check("transactions: records of a fenced producer are aborted", Clients::fencing);
         for (String protocol : List.of("classic", "consumer")) {
-            check("transactions: offsets with the records, group " + protocol, () -> offsetsInTransaction(protocol));
+            check("transactions: atomic offset commit, group " + protocol, () -> offsetsInTransaction(protocol));
         }
-        check("transactions: one that is left alone ends by itself", Clients::timeout);
+        check("transactions: an abandoned transaction times out", Clients::timeout);
         check("console: cluster, brokers, log directories", Clients::consoleCluster);
         check("console: topics, partitions, configs", Clients::consoleTopics);
         check("console: messages by partition, offset and time", Clients::consoleMessages);
-        check("console: groups, lag, offsets set back", Clients::consoleGroups);
+        check("console: groups, lag, offsets reset", Clients::consoleGroups);
         check("console: producers, transactions, quotas, ACLs, features", Clients::consoleRest);
         System.out.println("end");
         System.exit(0);
@@ -110,7 +110,7 @@ public final class Clients {
 
     // --- groups ------------------------------------------------------------------------------------------------
 
-    /** A member of a group, with what it has read and owns. */
+    /** A group member, with its consumed records and its assignment. */
     private static final class Member implements AutoCloseable {
         final KafkaConsumer<String, String> consumer;
         final List<String> read = new ArrayList<>();
@@ -123,7 +123,7 @@ public final class Clients {
                 @Override
                 public void onPartitionsRevoked(Collection<TopicPartition> partitions) {
                     revoked += partitions.size();
-                    consumer.commitSync(); // so that nothing is read again
+                    consumer.commitSync(); // avoids redelivery
                 }
 
                 @Override
@@ -165,7 +165,7 @@ public final class Clients {
         left.close();
         settle(members, topic, 6, 3);
         produce(topic, 6, 600, 1200);
-        until("all is read", members, () -> members.stream().mapToInt(m -> m.read.size()).sum() + left.read.size() >= 1200);
+        until("all records are read", members, () -> members.stream().mapToInt(m -> m.read.size()).sum() + left.read.size() >= 1200);
         List<String> read = new ArrayList<>(left.read);
         members.forEach(member -> read.addAll(member.read));
         same("each record once", read.stream().sorted().toList(), List.copyOf(numbers(0, 1200)));
@@ -178,8 +178,8 @@ public final class Clients {
         same("committed", committed(group), positions(topic, 6, 200));
         produce(topic, 6, 1200, 1260);
         try (Member next = new Member(settings, topic)) {
-            until("the rest is read", List.of(next), () -> next.read.size() >= 60);
-            same("only the rest", next.read.stream().sorted().toList(), List.copyOf(numbers(1200, 1260)));
+            until("the remaining records are read", List.of(next), () -> next.read.size() >= 60);
+            same("only the remaining records", next.read.stream().sorted().toList(), List.copyOf(numbers(1200, 1260)));
         }
         eventually("an empty group", () -> describe(group).groupState() == GroupState.EMPTY);
         admin.deleteConsumerGroups(List.of(group)).all().get();
@@ -198,14 +198,14 @@ public final class Clients {
             settle(List.of(one, two), topic, 4, 2);
             Set<TopicPartition> before = one.consumer.assignment();
             int revoked = two.revoked;
-            // a static member does not leave with its consumer
+            // Closing the consumer does not remove a static member from the group.
             one.close();
             try (Member again = new Member(first, topic)) {
                 settle(List.of(again, two), topic, 4, 2);
-                same("what it had", again.consumer.assignment(), before);
+                same("assignment after rejoining", again.consumer.assignment(), before);
                 same("revoked from the other", two.revoked, revoked);
             }
-            same("it is still a member", describe(group).members().size(), 2);
+            same("the static member remains in the group", describe(group).members().size(), 2);
         }
     }
 
@@ -230,7 +230,7 @@ public final class Clients {
             young.close();
             settle(List.of(old), topic, 4, 4);
             eventually("classic again", () -> describe(group).type() == GroupType.CLASSIC);
-            same("taken away without a word", old.lost, 0);
+            same("partitions lost without revocation", old.lost, 0);
             same("committed", committed(group), positions(topic, 4, 20));
         }
     }
@@ -243,9 +243,9 @@ public final class Clients {
         try (KafkaConsumer<String, String> consumer = new KafkaConsumer<>(settings)) {
             consumer.subscribe(new org.apache.kafka.clients.consumer.SubscriptionPattern("regex-.*" + run + ".*"));
             BooleanSupplier two = () -> { consumer.poll(SOON); return consumer.assignment().size() == 2; };
-            eventually("the topic that there is", two::getAsBoolean);
+            eventually("the existing topic is assigned", two::getAsBoolean);
             create(prefix + "-later", 3);
-            eventually("the new topic too", () -> { consumer.poll(SOON); return consumer.assignment().size() == 5; });
+            eventually("the new topic is assigned", () -> { consumer.poll(SOON); return consumer.assignment().size() == 5; });
         }
     }
 
@@ -288,10 +288,10 @@ public final class Clients {
             other.flush();
             same("last stable offset", endOffset(partition, "read_committed"), 0L);
             same("high watermark", endOffset(partition, "read_uncommitted"), 20L);
-            same("nothing yet", read(topic, 0, "read_committed"), List.of());
+            same("records visible before the commit", read(topic, 0, "read_committed"), List.of());
             same("listed", admin.listTransactions().all().get().stream().filter(t -> t.transactionalId().equals("open-" + run)).count(), 1L);
             open.commitTransaction();
-            same("all of it", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(0, 20))));
+            same("records visible after the commit", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(0, 20))));
         }
     }
 
@@ -302,13 +302,13 @@ public final class Clients {
         send(first, topic, 1, 0, 10);
         first.flush();
         try (KafkaProducer<String, String> second = transactional("fence-" + run, 60_000)) {
-            fails("the first is fenced", first::commitTransaction, ProducerFencedException.class, InvalidProducerEpochException.class);
+            fails("the first producer is fenced", first::commitTransaction, ProducerFencedException.class, InvalidProducerEpochException.class);
             second.beginTransaction();
             send(second, topic, 1, 10, 20);
             second.commitTransaction();
         }
         first.close(Duration.ZERO);
-        same("only the second's", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(10, 20))));
+        same("only the second producer's records", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(10, 20))));
     }
 
     private static void offsetsInTransaction(String protocol) throws Exception {
@@ -318,7 +318,7 @@ public final class Clients {
         produce(from, 1, 0, 30);
         try (KafkaProducer<String, String> producer = transactional("eos-" + protocol + "-" + run, 60_000);
                 Member member = new Member(consumerSettings(group, protocol), from)) {
-            until("the input", List.of(member), () -> member.read.size() >= 30);
+            until("the input is read", List.of(member), () -> member.read.size() >= 30);
             Map<TopicPartition, OffsetAndMetadata> ten = Map.of(new TopicPartition(from, 0), new OffsetAndMetadata(10, "ten"));
             producer.beginTransaction();
             send(producer, to, 1, 0, 10);
@@ -330,16 +330,16 @@ public final class Clients {
             producer.sendOffsetsToTransaction(ten, member.consumer.groupMetadata());
             producer.commitTransaction();
             same("committed", committed(group), Map.of(new TopicPartition(from, 0), 10L));
-            // of a member that is not there any more nothing is taken
+            // Offsets from a member that is not in the group must be rejected.
             producer.beginTransaction();
             send(producer, to, 1, 10, 20);
-            var stale = new org.apache.kafka.clients.consumer.ConsumerGroupMetadata(group, 99, "stranger", Optional.empty());
-            fails("a stranger's offsets", () -> {
+            var stale = new org.apache.kafka.clients.consumer.ConsumerGroupMetadata(group, 99, "unknown-member", Optional.empty());
+            fails("offset commit by an unknown member", () -> {
                 producer.sendOffsetsToTransaction(Map.of(new TopicPartition(from, 0), new OffsetAndMetadata(20)), stale);
                 producer.commitTransaction();
             }, org.apache.kafka.clients.consumer.CommitFailedException.class, org.apache.kafka.common.KafkaException.class);
             producer.abortTransaction();
-            same("offsets as they were", committed(group), Map.of(new TopicPartition(from, 0), 10L));
+            same("offsets are unchanged", committed(group), Map.of(new TopicPartition(from, 0), 10L));
         }
         same("output", readAll(to, 0, "read_committed"), List.copyOf(inOrder(numbers(0, 10))));
     }
@@ -351,18 +351,18 @@ public final class Clients {
         send(producer, topic, 1, 0, 10);
         producer.flush();
         TopicPartition partition = new TopicPartition(topic, 0);
-        eventually("it is aborted", () -> endOffset(partition, "read_committed") == 11);
-        same("nothing of it", readAll(topic, 0, "read_committed"), List.of());
-        // a producer that was too slow may go on
+        eventually("the transaction is aborted", () -> endOffset(partition, "read_committed") == 11);
+        same("aborted records are invisible", readAll(topic, 0, "read_committed"), List.of());
+        // The producer can continue after its transaction timed out.
         producer.abortTransaction();
         producer.beginTransaction();
         send(producer, topic, 1, 10, 20);
         producer.commitTransaction();
         producer.close();
-        same("the next one", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(10, 20))));
+        same("records of the next transaction", readAll(topic, 0, "read_committed"), List.copyOf(inOrder(numbers(10, 20))));
     }
 
-    // --- what admin consoles ask (AKHQ, Kafbat UI, Redpanda Console and the like) -------------------------------
+    // --- requests used by admin consoles (AKHQ, Kafbat UI, Redpanda Console) -----------------------------------
 
     private static void consoleCluster() throws Exception {
         var cluster = admin.describeCluster(new org.apache.kafka.clients.admin.DescribeClusterOptions().includeAuthorizedOperations(true));
@@ -400,7 +400,7 @@ public final class Clients {
         same("default", config.get("segment.bytes").source(), ConfigEntry.ConfigSource.DEFAULT_CONFIG);
         admin.incrementalAlterConfigs(Map.of(resource, List.of(
                 new AlterConfigOp(new ConfigEntry("retention.ms", ""), AlterConfigOp.OpType.DELETE)))).all().get();
-        same("as before", configOf(ConfigResource.Type.TOPIC, topic).get("retention.ms").value(), "604800000");
+        same("default restored", configOf(ConfigResource.Type.TOPIC, topic).get("retention.ms").value(), "604800000");
         admin.listPartitionReassignments().reassignments().get();
         admin.deleteTopics(List.of(topic)).all().get();
         eventually("deleted", () -> !admin.listTopics().names().get().contains(topic));
@@ -439,12 +439,12 @@ public final class Clients {
         TopicPartition partition = new TopicPartition(topic, 0);
         produce(topic, 1, 0, 50);
         try (Member member = new Member(consumerSettings(group, "classic"), topic)) {
-            until("all is read", List.of(member), () -> member.read.size() >= 50);
+            until("all records are read", List.of(member), () -> member.read.size() >= 50);
             member.consumer.commitSync(Map.of(partition, new OffsetAndMetadata(30, "note")));
             var listing = listed(new ListGroupsOptions().inGroupStates(Set.of(GroupState.STABLE)).withTypes(Set.of(GroupType.CLASSIC)));
             same("listed as stable", listing.stream().filter(l -> l.groupId().equals(group)).count(), 1L);
             listing = listed(new ListGroupsOptions().inGroupStates(Set.of(GroupState.EMPTY)));
-            same("not as empty", listing.stream().filter(l -> l.groupId().equals(group)).count(), 0L);
+            same("not listed as empty", listing.stream().filter(l -> l.groupId().equals(group)).count(), 0L);
             var member0 = describe(group).members().iterator().next();
             same("assignment", member0.assignment().topicPartitions(), Set.of(partition));
             long end = admin.listOffsets(Map.of(partition, OffsetSpec.latest())).all().get().get(partition).offset();
@@ -453,7 +453,7 @@ public final class Clients {
         }
         eventually("empty", () -> describe(group).groupState() == GroupState.EMPTY);
         admin.alterConsumerGroupOffsets(group, Map.of(partition, new OffsetAndMetadata(5))).all().get();
-        same("set back", committed(group), Map.of(partition, 5L));
+        same("reset", committed(group), Map.of(partition, 5L));
         admin.deleteConsumerGroupOffsets(group, Set.of(partition)).all().get();
         same("forgotten", committed(group), Map.of());
         admin.deleteConsumerGroups(List.of(group)).all().get();
@@ -468,8 +468,8 @@ public final class Clients {
             producer.flush();
             var active = admin.describeProducers(List.of(partition)).partitionResult(partition).get().activeProducers();
             same("producers", active.size(), 1);
-            same("its last sequence", active.get(0).lastSequence(), 4);
-            holds("its transaction", active.get(0).currentTransactionStartOffset().isPresent());
+            same("producer's last sequence", active.get(0).lastSequence(), 4);
+            holds("producer has an open transaction", active.get(0).currentTransactionStartOffset().isPresent());
             var described = admin.describeTransactions(List.of("rest-" + run)).description("rest-" + run).get();
             same("transaction's partitions", described.topicPartitions(), Set.of(partition));
             same("state", described.state().toString(), "Ongoing");
@@ -483,7 +483,7 @@ public final class Clients {
         try {
             admin.describeAcls(org.apache.kafka.common.acl.AclBindingFilter.ANY).values().get();
         } catch (ExecutionException e) {
-            holds("ACLs, or that there are none", e.getCause() instanceof SecurityDisabledException);
+            holds("DescribeAcls succeeds or reports that security is disabled", e.getCause() instanceof SecurityDisabledException);
         }
         var features = admin.describeFeatures().featureMetadata().get().finalizedFeatures();
         holds("transaction.version", features.get("transaction.version").maxVersionLevel() >= 2);
@@ -545,8 +545,8 @@ public final class Clients {
         admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 1))).all().get();
         Map<TopicPartition, OffsetSpec> all = new TreeMap<>(java.util.Comparator.comparing(TopicPartition::partition));
         IntStream.range(0, partitions).forEach(p -> all.put(new TopicPartition(topic, p), OffsetSpec.latest()));
-        // a broker may answer a little earlier than it leads
-        eventually("there are leaders", () -> {
+        // CreateTopics may return before the partitions have leaders.
+        eventually("all partitions have leaders", () -> {
             try {
                 return admin.listOffsets(all).all().get().size() == partitions;
             } catch (ExecutionException e) {
@@ -556,7 +556,7 @@ public final class Clients {
         return topic;
     }
 
-    /** Records whose values are the numbers, round the partitions. */
+    /** Produces numbered records, round-robin across the partitions. */
     private static void produce(String topic, int partitions, int from, int to) {
         try (KafkaProducer<String, String> producer = new KafkaProducer<>(common())) {
             send(producer, topic, partitions, from, to);
@@ -570,8 +570,8 @@ public final class Clients {
     }
 
     /**
-     * All records of the partition. A producer is told that its transaction has ended before the markers are written
-     * (Kafka's answers to EndTxn mean that the decision is kept), so this waits until none is open.
+     * Reads all records of the partition. EndTxn returns once the decision is stored, before the markers are written,
+     * so this first waits until no transaction is open.
      */
     private static List<String> readAll(String topic, int number, String isolation) throws Exception {
         TopicPartition partition = new TopicPartition(topic, number);
@@ -579,7 +579,7 @@ public final class Clients {
         return read(topic, number, isolation);
     }
 
-    /** The records of the partition up to its end at that isolation, which an open transaction holds back. */
+    /** Reads the partition up to its current end at the given isolation level. */
     private static List<String> read(String topic, int number, String isolation) {
         Map<String, Object> settings = consumerSettings(null, "classic");
         settings.put("isolation.level", isolation);
@@ -654,7 +654,7 @@ public final class Clients {
     }
 
     private static long deadline() {
-        return System.currentTimeMillis() + PATIENCE_MS;
+        return System.currentTimeMillis() + TIMEOUT_MS;
     }
 
     private static Set<String> numbers(int from, int to) {
@@ -674,7 +674,7 @@ public final class Clients {
 
     private static void holds(String what, boolean condition) {
         if (!condition) {
-            throw new AssertionError("not so: " + what);
+            throw new AssertionError("condition not met: " + what);
         }
     }
 
@@ -688,6 +688,6 @@ public final class Clients {
             }
             throw e;
         }
-        throw new AssertionError("it did not fail: " + what);
+        throw new AssertionError("expected an error: " + what);
     }
 }

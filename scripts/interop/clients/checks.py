@@ -1,6 +1,6 @@
-"""What the checks of the Python clients share: how they are run and judged.
+"""Runner and assertions shared by the Python client checks.
 
-A check prints one line, "pass NAME" or "FAIL NAME: WHY"; the program prints "end" last.
+Each check prints "pass NAME" or "FAIL NAME: REASON". The last line is "end".
 """
 
 import os
@@ -9,12 +9,12 @@ import sys
 import time
 import traceback
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 CA, PASSWORD = os.environ.get("INTEROP_CA"), os.environ.get("INTEROP_PASSWORD")
 
 
 def run(client, checks):
-    """Runs [(name, function)], those that INTEROP_ONLY asks for."""
+    """Runs the (name, function) pairs that match INTEROP_ONLY."""
     only = re.compile(os.environ.get("INTEROP_ONLY", ""))
     for name, function in checks:
         if not only.search(f"{client}: {name}"):
@@ -34,20 +34,20 @@ def run(client, checks):
 
 def same(what, got, wanted):
     if got != wanted:
-        raise AssertionError(f"{what}: got {got!r}, wanted {wanted!r}"[:600])
+        raise AssertionError(f"{what}: got {got!r}, expected {wanted!r}"[:600])
 
 
 def holds(what, condition):
     if not condition:
-        raise AssertionError(f"not so: {what}")
+        raise AssertionError(f"condition not met: {what}")
 
 
 def until(what, done, step):
-    """Does `step` until `done`."""
-    end = time.monotonic() + PATIENCE_S
+    """Repeats `step` until `done` returns true. Fails on timeout."""
+    end = time.monotonic() + TIMEOUT_S
     while not done():
         if time.monotonic() > end:
-            raise AssertionError(f"not so: {what}")
+            raise AssertionError(f"condition not met: {what}")
         step()
 
 
@@ -56,11 +56,11 @@ def fails(what, action, *kinds):
         action()
     except kinds:
         return
-    raise AssertionError(f"it did not fail: {what}")
+    raise AssertionError(f"expected an error: {what}")
 
 
-def is_shared_out(partitions, assignments):
+def is_balanced(partitions, assignments):
     """Whether each of `partitions` partitions has one owner and no owner has more than its share."""
     owned = [partition for assignment in assignments for partition in assignment]
-    most = -(-partitions // len(assignments))
-    return sorted(owned) == list(range(partitions)) and all(len(a) <= most for a in assignments)
+    maximum = -(-partitions // len(assignments))
+    return sorted(owned) == list(range(partitions)) and all(len(a) <= maximum for a in assignments)

@@ -1,4 +1,4 @@
-"""Classic groups and transactions through kafka-python, a client written in Python alone."""
+"""Checks classic groups and transactions with kafka-python, a pure Python client."""
 
 import sys
 import time
@@ -9,7 +9,7 @@ from kafka.errors import InvalidProducerEpochError, KafkaError, ProducerFencedEr
 from kafka.structs import OffsetAndMetadata
 
 import checks
-from checks import fails, holds, is_shared_out, same, until
+from checks import fails, holds, is_balanced, same, until
 
 BOOTSTRAP, RUN = sys.argv[1:]
 CONNECTION = {"bootstrap_servers": BOOTSTRAP}
@@ -31,7 +31,7 @@ def create(name, partitions):
         except KafkaError:
             return False
 
-    until("there are leaders", leaders, lambda: time.sleep(0.05))
+    until("all partitions have leaders", leaders, lambda: time.sleep(0.05))
     reader.close()
     return topic
 
@@ -51,7 +51,7 @@ def send(producer, topic, partitions, numbers):
     sent = [producer.send(topic, str(n).encode(), partition=n % partitions) for n in numbers]
     producer.flush()
     for future in sent:
-        future.get(checks.PATIENCE_S)
+        future.get(checks.TIMEOUT_S)
 
 
 class Member:
@@ -72,15 +72,15 @@ def group():
     topic, name = create("group", 4), f"kp-{RUN}"
     produce(topic, 4, range(400))
     one = Member(name, topic)
-    until("the first reads all", lambda: len(one.read) >= 400, one.poll)
+    until("the first member reads all records", lambda: len(one.read) >= 400, one.poll)
     one.consumer.commit()
     same("committed", committed(name, topic, 4), [100] * 4)
     one.consumer.close()
     produce(topic, 4, range(400, 440))
     two = Member(name, topic)
-    until("the rest is read", lambda: len(two.read) >= 40, two.poll)
-    same("only the rest", sorted(two.read), list(range(400, 440)))
-    holds("it has all of them", is_shared_out(4, [two.owned()]))
+    until("the remaining records are read", lambda: len(two.read) >= 40, two.poll)
+    same("only the remaining records", sorted(two.read), list(range(400, 440)))
+    holds("the member owns all partitions", is_balanced(4, [two.owned()]))
     two.consumer.commit()
     listed = [listing for listing in admin.list_groups() if name in str(listing)]
     same("listed", len(listed), 1)
@@ -101,8 +101,7 @@ def transactional(name):
 
 
 def read_all(topic, partition, isolation):
-    """What the partition holds. A producer is told that its transaction has ended before the markers are written, so
-    this waits until none is open."""
+    """Reads the whole partition. EndTxn returns before the markers are written, so first waits for open transactions."""
     asked = TopicPartition(topic, partition)
     open_end, stable_end = consumer(None), consumer(None, isolation_level="read_committed")
     until("no transaction is open", lambda: stable_end.end_offsets([asked]) == open_end.end_offsets([asked]), lambda: time.sleep(0.05))
@@ -116,7 +115,7 @@ def read_all(topic, partition, isolation):
         for records in reader.poll(100).values():
             read.extend(int(record.value) for record in records)
 
-    until("the end", lambda: reader.position(asked) >= end, step)
+    until("the log end is reached", lambda: reader.position(asked) >= end, step)
     reader.close()
     return read
 
@@ -140,18 +139,18 @@ def fencing():
     first.begin_transaction()
     send(first, topic, 1, range(10))
     second = transactional("fence")
-    fails("the first is fenced", first.commit_transaction, ProducerFencedError, InvalidProducerEpochError)
+    fails("the first producer is fenced", first.commit_transaction, ProducerFencedError, InvalidProducerEpochError)
     second.begin_transaction()
     send(second, topic, 1, range(10, 20))
     second.commit_transaction()
-    same("only the second's", read_all(topic, 0, "read_committed"), list(range(10, 20)))
+    same("only the second producer's records", read_all(topic, 0, "read_committed"), list(range(10, 20)))
 
 
 def offsets_in_transaction():
     source, sink, name = create("from", 1), create("to", 1), f"eos-kp-{RUN}"
     produce(source, 1, range(30))
     member, producer = Member(name, source), transactional("eos")
-    until("the input", lambda: len(member.read) >= 30, member.poll)
+    until("the input is read", lambda: len(member.read) >= 30, member.poll)
 
     def copy(numbers):
         producer.begin_transaction()
@@ -171,9 +170,9 @@ def offsets_in_transaction():
 checks.run(
     "kafka-python",
     [
-        ("group classic: taken, resumed", group),
+        ("group classic: assignment, resume", group),
         ("transactions: commit, abort, read_committed", commit_and_abort),
-        ("transactions: a fenced producer leaves nothing", fencing),
-        ("transactions: offsets with the records", offsets_in_transaction),
+        ("transactions: records of a fenced producer are aborted", fencing),
+        ("transactions: atomic offset commit", offsets_in_transaction),
     ],
 )

@@ -1,4 +1,4 @@
-// Classic groups and transactions through kafkajs. Prints "pass NAME" or "FAIL NAME: WHY" for each check, and "end".
+// Classic groups and transactions through kafkajs. Prints "pass NAME" or "FAIL NAME: REASON" for each check, and "end".
 'use strict'
 const assert = require('node:assert/strict')
 const { Kafka, logLevel } = require('kafkajs')
@@ -10,24 +10,24 @@ const security = process.env.INTEROP_CA && {
 }
 const kafka = new Kafka({ clientId: 'interop', brokers: [bootstrap], logLevel: logLevel.NOTHING, ...security })
 const admin = kafka.admin()
-const PATIENCE_MS = 60_000
+const TIMEOUT_MS = 60_000
 
 const range = (from, to) => Array.from({ length: to - from }, (_, i) => from + i)
 const byValue = (a, b) => a - b
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 
 async function until(what, done) {
-  for (const end = Date.now() + PATIENCE_MS; !(await done()); await pause(50)) {
-    assert.ok(Date.now() < end, `not so: ${what}`)
+  for (const end = Date.now() + TIMEOUT_MS; !(await done()); await pause(50)) {
+    assert.ok(Date.now() < end, `condition not met: ${what}`)
   }
 }
 
 async function create(name, partitions) {
   const topic = `${name}-js-${run}`
   await admin.createTopics({ topics: [{ topic, numPartitions: partitions, replicationFactor: 1 }] })
-  // a broker may answer a little earlier than it leads
+  // CreateTopics may return before the partitions have leaders.
   const leads = () => admin.fetchTopicOffsets(topic).then((offsets) => offsets.length === partitions, () => false)
-  await until('there are leaders', leads)
+  await until('all partitions have leaders', leads)
   return topic
 }
 
@@ -64,7 +64,7 @@ class Member {
   }
 }
 
-const isSharedOut = (partitions, members) =>
+const isBalanced = (partitions, members) =>
   members.flatMap((member) => member.owned).sort(byValue).join() === range(0, partitions).join() &&
   members.every((member) => member.owned.length <= Math.ceil(partitions / members.length))
 
@@ -77,19 +77,19 @@ async function group() {
   const topic = await create('group', 4)
   const groupId = `js-${run}`
   const members = [await new Member(groupId).start(topic), await new Member(groupId).start(topic)]
-  await until('two share four partitions', () => isSharedOut(4, members))
+  await until('two share four partitions', () => isBalanced(4, members))
   await produce(topic, 4, range(0, 400))
   const read = () => members.flatMap((member) => member.read)
-  await until('all is read', () => read().length >= 400)
+  await until('all records are read', () => read().length >= 400)
   const left = members.pop()
   await left.consumer.disconnect()
   const first = [...read(), ...left.read]
   assert.deepEqual(first.sort(byValue), range(0, 400), 'each record once')
-  await until('one takes over', () => isSharedOut(4, members))
+  await until('one takes over', () => isBalanced(4, members))
   members[0].read = []
   await produce(topic, 4, range(400, 800))
-  await until('the rest is read', () => read().length >= 400)
-  assert.deepEqual(read().sort(byValue), range(400, 800), 'only the rest')
+  await until('the remaining records are read', () => read().length >= 400)
+  assert.deepEqual(read().sort(byValue), range(400, 800), 'only the remaining records')
   const { groups } = await admin.describeGroups([groupId])
   assert.deepEqual([groups[0].state, groups[0].members.length], ['Stable', 1])
   await members[0].consumer.disconnect()
@@ -103,7 +103,7 @@ async function transactional(name) {
   return producer
 }
 
-// kafkajs reads only committed records, unless it is told otherwise
+// kafkajs uses read_committed by default.
 async function readAll(topic, groupId, readUncommitted, count) {
   const consumer = kafka.consumer({ groupId, readUncommitted, maxWaitTimeInMs: 100 })
   const read = []
@@ -111,7 +111,7 @@ async function readAll(topic, groupId, readUncommitted, count) {
   await consumer.subscribe({ topic, fromBeginning: true })
   await consumer.run({ eachMessage: async ({ message }) => read.push(Number(message.value)) })
   await until(`${count} records of ${topic}`, () => read.length >= count)
-  await pause(500) // for more than there should be
+  await pause(500) // catch unexpected extra records
   await consumer.disconnect()
   return read
 }
@@ -137,12 +137,12 @@ async function fencing() {
   await lost.send({ topic, messages: messages(1, range(0, 10)) })
   const second = await transactional('fence')
   const transaction = await second.transaction()
-  await assert.rejects(lost.commit(), /fenc|epoch/i, 'the first is fenced')
+  await assert.rejects(lost.commit(), /fenc|epoch/i, 'the first producer is fenced')
   await transaction.send({ topic, messages: messages(1, range(10, 20)) })
   await transaction.commit()
   await first.disconnect()
   await second.disconnect()
-  assert.deepEqual(await readAll(topic, `c-js-${run}`, false, 10), range(10, 20), "only the second's")
+  assert.deepEqual(await readAll(topic, `c-js-${run}`, false, 10), range(10, 20), "only the second producer's records")
 }
 
 async function offsetsInTransaction() {
@@ -171,10 +171,10 @@ async function offsetsInTransaction() {
 async function main() {
   await admin.connect()
   const checks = [
-    ['group classic: shared out, taken over', group],
+    ['group classic: assignment, rebalance', group],
     ['transactions: commit, abort, read_committed', commitAndAbort],
-    ['transactions: a fenced producer leaves nothing', fencing],
-    ['transactions: offsets with the records', offsetsInTransaction]
+    ['transactions: records of a fenced producer are aborted', fencing],
+    ['transactions: atomic offset commit', offsetsInTransaction]
   ]
   const only = new RegExp(process.env.INTEROP_ONLY || '')
   for (const [name, check] of checks.filter(([name]) => only.test(`kafkajs: ${name}`))) {

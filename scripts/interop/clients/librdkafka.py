@@ -7,7 +7,7 @@ from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
 import checks
-from checks import fails, holds, is_shared_out, same, until
+from checks import fails, holds, is_balanced, same, until
 
 BOOTSTRAP, RUN = sys.argv[1:]
 CONNECTION = {"bootstrap.servers": BOOTSTRAP}
@@ -20,20 +20,20 @@ admin = AdminClient(CONNECTION)
 def create(name, partitions):
     topic = f"{name}-rdkafka-{RUN}"
     admin.create_topics([NewTopic(topic, partitions, 1)])[topic].result()
-    # a broker may answer a little earlier than it leads
-    until("there are leaders", lambda: leaders(topic, partitions), lambda: time.sleep(0.05))
+    # CreateTopics may return before the partitions have leaders.
+    until("all partitions have leaders", lambda: leaders(topic, partitions), lambda: time.sleep(0.05))
     return topic
 
 
 def leaders(topic, partitions):
     asked = {TopicPartition(topic, p): OffsetSpec.latest() for p in range(partitions)}
-    return all(answer.exception(checks.PATIENCE_S) is None for answer in admin.list_offsets(asked).values())
+    return all(response.exception(checks.TIMEOUT_S) is None for response in admin.list_offsets(asked).values())
 
 
 def produce(topic, partitions, numbers, **settings):
     producer = Producer({**CONNECTION, **settings})
     send(producer, topic, partitions, numbers)
-    same("unsent", producer.flush(checks.PATIENCE_S), 0)
+    same("unsent", producer.flush(checks.TIMEOUT_S), 0)
 
 
 def send(producer, topic, partitions, numbers):
@@ -42,7 +42,7 @@ def send(producer, topic, partitions, numbers):
 
 
 def consumer(group, protocol="classic", **settings):
-    """With "." in the names of settings as "_"."""
+    """Creates a consumer. Underscores in setting names stand for dots."""
     config = {
         **CONNECTION,
         "group.id": group,
@@ -90,17 +90,17 @@ def group(protocol):
         for member in members:
             member.poll()
 
-    def shared_out():
-        return is_shared_out(6, [member.owned() for member in members])
+    def balanced():
+        return is_balanced(6, [member.owned() for member in members])
 
-    until("three share six partitions", shared_out, poll)
+    until("three share six partitions", balanced, poll)
     left = members.pop()
     left.commit()
     left.consumer.close()
     read += left.read
-    until("two take over", shared_out, poll)
+    until("two take over", balanced, poll)
     produce(topic, 6, range(600, 1200))
-    until("all is read", lambda: len(read) + sum(len(member.read) for member in members) >= 1200, poll)
+    until("all records are read", lambda: len(read) + sum(len(member.read) for member in members) >= 1200, poll)
     for member in members:
         read += member.read
         member.commit()
@@ -113,28 +113,27 @@ def group(protocol):
     same("committed", committed(name, topic, 6), [200] * 6)
     produce(topic, 6, range(1200, 1260))
     members = [Member(name, protocol, topic)]
-    until("the rest is read", lambda: len(members[0].read) >= 60, poll)
-    same("only the rest", sorted(members[0].read), list(range(1200, 1260)))
+    until("the remaining records are read", lambda: len(members[0].read) >= 60, poll)
+    same("only the remaining records", sorted(members[0].read), list(range(1200, 1260)))
     members[0].consumer.close()
     admin.delete_consumer_groups([name])[name].result()
 
 
 def committed(group, topic, partitions):
     asked = consumer(group)
-    offsets = asked.committed([TopicPartition(topic, p) for p in range(partitions)], checks.PATIENCE_S)
+    offsets = asked.committed([TopicPartition(topic, p) for p in range(partitions)], checks.TIMEOUT_S)
     asked.close()
     return [offset.offset for offset in offsets]
 
 
 def transactional(name):
     producer = Producer({**CONNECTION, "transactional.id": f"{name}-rdkafka-{RUN}"})
-    producer.init_transactions(checks.PATIENCE_S)
+    producer.init_transactions(checks.TIMEOUT_S)
     return producer
 
 
 def read_all(topic, partition, isolation):
-    """What the partition holds. A producer is told that its transaction has ended before the markers are written, so
-    this waits until none is open."""
+    """Reads the whole partition. EndTxn returns before the markers are written, so first waits for open transactions."""
     open_end, stable_end = (consumer("none", isolation_level=level) for level in ("read_uncommitted", "read_committed"))
     ends = lambda reader: reader.get_watermark_offsets(TopicPartition(topic, partition), timeout=10)
     until("no transaction is open", lambda: ends(stable_end) == ends(open_end), lambda: time.sleep(0.05))
@@ -153,7 +152,7 @@ def read_all(topic, partition, isolation):
         else:
             read.append(int(message.value()))
 
-    until("the end", lambda: ended, step)
+    until("the log end is reached", lambda: ended, step)
     reader.close()
     return read
 
@@ -181,11 +180,11 @@ def fencing():
     stable = admin.list_offsets(asked, isolation_level=IsolationLevel.READ_COMMITTED)
     same("last stable offset", list(stable.values())[0].result().offset, 0)
     second = transactional("fence")
-    fails("the first is fenced", first.commit_transaction, KafkaException)
+    fails("the first producer is fenced", first.commit_transaction, KafkaException)
     second.begin_transaction()
     send(second, topic, 1, range(10, 20))
     second.commit_transaction()
-    same("only the second's", read_all(topic, 0, "read_committed"), list(range(10, 20)))
+    same("only the second producer's records", read_all(topic, 0, "read_committed"), list(range(10, 20)))
 
 
 def offsets_in_transaction(protocol):
@@ -193,7 +192,7 @@ def offsets_in_transaction(protocol):
     name = f"eos-{protocol}-rdkafka-{RUN}"
     produce(source, 1, range(30))
     member, producer = Member(name, protocol, source), transactional(f"eos-{protocol}")
-    until("the input", lambda: len(member.read) >= 30, member.poll)
+    until("the input is read", lambda: len(member.read) >= 30, member.poll)
 
     def copy(numbers):
         producer.begin_transaction()
@@ -216,13 +215,13 @@ def offsets_in_transaction(protocol):
 
 checks.run(
     "librdkafka",
-    [(f"group {p}: shared out, taken over, resumed", lambda p=p: group(p)) for p in ("classic", "consumer")]
+    [(f"group {p}: assignment, rebalance, resume", lambda p=p: group(p)) for p in ("classic", "consumer")]
     + [
         ("transactions: commit, abort, read_committed", commit_and_abort),
-        ("transactions: a fenced producer leaves nothing", fencing),
+        ("transactions: records of a fenced producer are aborted", fencing),
     ]
     + [
-        (f"transactions: offsets with the records, group {p}", lambda p=p: offsets_in_transaction(p))
+        (f"transactions: atomic offset commit, group {p}", lambda p=p: offsets_in_transaction(p))
         for p in ("classic", "consumer")
     ],
 )

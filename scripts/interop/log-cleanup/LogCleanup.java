@@ -9,18 +9,20 @@ import org.apache.kafka.common.header.internals.RecordHeader;
 import org.apache.kafka.common.serialization.*;
 
 /**
- * Writes the same records to any broker, and prints what a reader finds there: `write HOST:PORT [NAME=VALUE...]`, the rest
- * being configs of topics that this broker alone has; `age HOST:PORT`, from when on records of some topics may be an hour old at
- * most; `read HOST:PORT`.
+ * The client for log-cleanup.sh. Commands:
  *
- * Each batch holds what was sent before a flush, so that batches, and with them segments, are the same everywhere. What is to
- * grow too old has no transactions, whose markers are of the time when they are written.
+ *   write HOST:PORT [NAME=VALUE...]  produce a fixed set of records, with extra topic configs for this broker
+ *   age HOST:PORT                    set a retention of one hour on the time-limited topics
+ *   read HOST:PORT                   print the remaining records
+ *
+ * Explicit flushes make batches, and therefore segments, identical on every broker. Data that should expire uses no
+ * transactions, because transaction markers carry the current time.
  */
 public class LogCleanup {
     static final int PARTITIONS = 2, ROUNDS = 420;
     static final long HOUR = 3_600_000;
 
-    /** What each topic is asked to keep, by name. */
+    /** The cleanup configuration of each topic, by name. */
     static Map<String, Map<String, String>> topics() {
         Map<String, Map<String, String>> topics = new LinkedHashMap<>();
         topics.put("compacted", Map.of("cleanup.policy", "compact"));
@@ -60,12 +62,12 @@ public class LogCleanup {
         }
         List<KafkaProducer<byte[], byte[]>> producers = new ArrayList<>();
         for (String codec : List.of("none", "gzip", "snappy", "lz4", "zstd")) producers.add(producer(broker, codec, null));
-        KafkaProducer<byte[], byte[]> transactions = producer(broker, "none", "survivors");
+        KafkaProducer<byte[], byte[]> transactions = producer(broker, "none", "log-cleanup");
         transactions.initTransactions();
         Random random = new Random(17);
         long now = System.currentTimeMillis() / HOUR * HOUR;
         for (int round = 0; round < ROUNDS; round++) {
-            // The first half is older than an hour, whenever that is looked at.
+            // The first half of the records is always more than an hour old.
             long time = round < ROUNDS / 2 ? now - 30 * HOUR : now + HOUR / 2;
             for (String topic : topics().keySet()) for (int partition = 0; partition < PARTITIONS; partition++) {
                 boolean growsOld = topics().get(topic).containsValue("-1") && round < ROUNDS / 2;

@@ -1,7 +1,7 @@
-"""Clients announce large requests and send them slowly: does anybody else wait?
+"""Clients announce large requests and send them slowly. Other clients must not be delayed.
 
-many   140 of 2 MiB at 25 kB/s each, then small requests of others
-large  8 of 100 MB at 64 kB/s each, then requests of 3 MB of others as well
+many   140 requests of 2 MiB at 25 kB/s each, while other clients send small requests
+large  8 requests of 100 MB at 64 kB/s each, while other clients also send 3 MB requests
 """
 
 import os
@@ -12,11 +12,11 @@ import time
 from others import TOPIC
 from wire import NONE, batch, record
 
-LARGE_PATIENCE = 5
+LARGE_TIMEOUT = 5
 
 
 def begin(c, broker, uploads, size, rate):
-    """So many uploads of `size` bytes at `rate` bytes a second each."""
+    """Starts concurrent uploads of `size` bytes, each at `rate` bytes per second."""
     slow = [c.client(broker) for _ in range(uploads)]
     for client in slow:
         client.socket.sendall(struct.pack(">i", size) + client.frame("Produce", 7, b"")[4:])
@@ -46,7 +46,7 @@ def many(c):
             timing=True,
         )
         time.sleep(10)
-        others.judge()
+        others.evaluate()
 
 
 def large(c):
@@ -56,26 +56,26 @@ def large(c):
         begin(c, broker, 8, 100_000_000, 64_000)
         data = batch([record(os.urandom(3_000_000))])
         took, codes = [], set()
-        # Connections are dealt out to cores in turn.
+        # Connections are assigned to cores round-robin.
         for partition in range(4):
-            client = c.client(broker, timeout=2 * LARGE_PATIENCE)
+            client = c.client(broker, timeout=2 * LARGE_TIMEOUT)
             began = time.monotonic()
             try:
                 codes |= set(client.produce("t", [(partition, data)]))
             except TimeoutError:
-                codes.add("no answer")
+                codes.add("no response")
             took.append(time.monotonic() - began)
         c.check(
-            f"requests of 3 MB are taken within {LARGE_PATIENCE} s",
-            max(took) <= LARGE_PATIENCE and codes == {NONE},
+            f"requests of 3 MB are accepted within {LARGE_TIMEOUT} s",
+            max(took) <= LARGE_TIMEOUT and codes == {NONE},
             f"3 MB at worst {max(took):.1f} s, codes {codes}",
             timing=True,
         )
-        others.judge()
+        others.evaluate()
 
 
 def first_produce(client, partition):
-    """How long a new connection waits for its first answer, in seconds; if none comes, how long it waited."""
+    """Returns the seconds until a new connection gets its first response or fails."""
     began = time.monotonic()
     try:
         client.produce(TOPIC, [(partition, batch([record(b"x")]))])

@@ -1,7 +1,7 @@
-"""One request of each API for each of its arrays, with very many elements there: does anybody else wait?
+"""Sends one request per array field of each API, with a huge array. Other clients must not be delayed.
 
-equal     60 000 times the same element
-distinct  60 000 elements that differ, of the last version only
+equal     60,000 identical elements
+distinct  60,000 different elements, in the latest API version only
 """
 
 import time
@@ -13,7 +13,7 @@ SLOWEST = 3
 
 
 class Choose:
-    """Values that get past the first checks; the array at `big` is long."""
+    """Generates values that pass basic validation. The array at path `big` is the long one."""
 
     def __init__(self, topic_id, count, distinct):
         self.topic_id, self.count, self.distinct = topic_id, count, distinct
@@ -77,12 +77,12 @@ class Choose:
 def served(client):
     return {
         entry["ApiKey"]: (entry["MinVersion"], entry["MaxVersion"])
-        for entry in client.ask("ApiVersions", 0, {})["ApiKeys"]
+        for entry in client.request("ApiVersions", 0, {})["ApiKeys"]
     }
 
 
 def id_of(client, topic):
-    return client.ask("Metadata", 12, {"Topics": [{"TopicId": bytes(16), "Name": topic}]})["Topics"][0]["TopicId"]
+    return client.request("Metadata", 12, {"Topics": [{"TopicId": bytes(16), "Name": topic}]})["Topics"][0]["TopicId"]
 
 
 def arrays(count, distinct):
@@ -100,19 +100,19 @@ def arrays(count, distinct):
                 how = once(broker, api, version, body)
                 time.sleep(0.05)
                 worst = others.worst()
-                # A core that is still busy with it is waited for.
+                # Wait for any core that is still processing the request.
                 while others.waiting() > 0.3 and worst < 30:
                     time.sleep(0.1)
                     worst = max(worst, others.worst())
                 waits.append((worst, f"{api.name} v{version} {path.partition('.')[2]} {len(body) / 1e6:.1f} MB, {how}"))
                 if broker.ended():
-                    c.check("no request ends the broker", False, waits[-1][1])
+                    c.check("no request crashes the broker", False, waits[-1][1])
                     return
             waits.sort(reverse=True)
             slow = [what for worst, what in waits if worst > 1]
             c.note(f"{len(waits)} arrays of {count}")
-            c.note("others at worst " + ", ".join(f"{worst * 1e3:.0f} ms ({what})" for worst, what in waits[:SLOWEST]))
-            c.check("no small request of others waits over 1 s", not slow, otherwise=f"{len(slow)} arrays", timing=True)
+            c.note("other clients' max latency " + ", ".join(f"{worst * 1e3:.0f} ms ({what})" for worst, what in waits[:SLOWEST]))
+            c.check("small requests of other clients take at most 1 s", not slow, otherwise=f"{len(slow)} arrays", timing=True)
             others.served()
 
     return big_arrays
@@ -132,11 +132,11 @@ def once(broker, api, version, body):
     try:
         client.send(api.name, version, body)
         client.receive()
-        return f"answered in {time.monotonic() - began:.2f} s"
+        return f"response in {time.monotonic() - began:.2f} s"
     except (EOFError, ConnectionError):
         return "closed"
     except TimeoutError:
-        return "no answer"
+        return "no response"
     finally:
         client.close()
 

@@ -1,4 +1,4 @@
-"""One request of 200 gzip batches, 58 kB each and 60 MB inside: does anybody else wait?"""
+"""Sends one request with 200 gzip batches that each expand from 58 kB to 60 MB. Other clients must not be delayed."""
 
 import gzip
 import time
@@ -16,12 +16,12 @@ def bombs(c):
     with c.others(broker) as others:
         began = time.monotonic()
         client.send(*PRODUCE, produce("bomb", [(partition, bomb) for partition in range(BATCHES)]))
-        answer = client.answer(*PRODUCE)
-        codes = {part["ErrorCode"] for part in answer["Responses"][0]["PartitionResponses"]}
+        response = client.response(*PRODUCE)
+        codes = {part["ErrorCode"] for part in response["Responses"][0]["PartitionResponses"]}
         c.note(
-            f"{BATCHES} batches of {len(bomb)} bytes: answered after {time.monotonic() - began:.1f} s, codes {codes}"
+            f"{BATCHES} batches of {len(bomb)} bytes: response after {time.monotonic() - began:.1f} s, codes {codes}"
         )
-        others.judge()
+        others.evaluate()
 
 
 VARIANTS = {"": bombs}

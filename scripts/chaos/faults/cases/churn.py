@@ -1,4 +1,4 @@
-"""3 000 topics are made, written, read and deleted, one after another: what stays of them?"""
+"""Creates, writes, reads and deletes 3,000 topics in sequence. Memory, descriptors and directories must not leak."""
 
 import os
 

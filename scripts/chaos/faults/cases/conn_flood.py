@@ -1,4 +1,4 @@
-"""1024 descriptors, 8 busy partitions: a client takes all descriptors that are left, then 8 more partitions are written."""
+"""With a limit of 1,024 descriptors and 8 busy partitions, connections use up the rest. Then 8 more partitions get data."""
 
 import os
 import time
@@ -21,12 +21,12 @@ def flood(c):
         codes, until = [], time.monotonic() + 10
         while time.monotonic() < until and len(codes) < 600:
             codes += client.produce("t", [(len(codes) % 16, data)])
-        refused = sum(code != NONE for code in codes)
-        c.check("each produce is taken, or refused with its code", True, f"{len(codes)} produced, {refused} refused")
+        rejected = sum(code != NONE for code in codes)
+        c.check("each produce is accepted or rejected with an error code", True, f"{len(codes)} produced, {rejected} rejected")
         c.check(
-            "the busy partitions go on", any(code == NONE for code in codes[-16:]), otherwise=f"codes {codes[-16:]}"
+            "the busy partitions still accept records", any(code == NONE for code in codes[-16:]), otherwise=f"codes {codes[-16:]}"
         )
-        others.judge()
+        others.evaluate()
     no_broken_disk(c, broker)
     broker.kill()
     c.again(broker)

@@ -1,4 +1,4 @@
-"""60 starts, each cut off after 20 to 200 ms: do the journals grow, and does the next start take longer?"""
+"""Kills the broker 60 times, 20 to 200 ms into startup. Journal size and startup time must not grow."""
 
 import os
 import random
@@ -18,17 +18,17 @@ def crash_loop(c):
     broker.kill()
     before, sizes = size_mib(broker.data / "@journal"), []
     for _ in range(60):
-        life = c.again(broker, timed=False, must=False, wait=random.choice((0.02, 0.05, 0.08, 0.1, 0.12, 0.15, 0.2)))
-        if life.ended():
-            c.check("a start that is cut off does not fail by itself", False, otherwise=life.last_words())
-        life.kill()
+        incarnation = c.again(broker, timed=False, must=False, wait=random.choice((0.02, 0.05, 0.08, 0.1, 0.12, 0.15, 0.2)))
+        if incarnation.ended():
+            c.check("the broker does not exit before it is killed", False, otherwise=incarnation.last_message())
+        incarnation.kill()
         sizes.append(size_mib(broker.data / "@journal"))
     c.check(
         "journals do not grow", max(sizes) <= 1.25 * before, f"journals {before:.0f} MiB, then {max(sizes):.0f} at most"
     )
     broker = c.again(broker)
     high = sum(part["HighWatermark"] for part in c.client(broker).fetch("t", [(p, 0) for p in range(8)]))
-    c.check("nothing acknowledged is lost", high == 250, otherwise=f"{high} of 250 batches there")
+    c.check("nothing acknowledged is lost", high == 250, otherwise=f"{high} of 250 batches present")
 
 
 VARIANTS = {"": crash_loop}

@@ -1,4 +1,4 @@
-"""A topic of 2 000 partitions with files is deleted: what waits meanwhile?"""
+"""Deletes a topic with 2,000 partitions on disk. Other clients must not be delayed."""
 
 import os
 import time
@@ -23,13 +23,13 @@ def delete_topic(c):
     with c.others(broker, topics=True) as others:
         began = time.monotonic()
         code = client.delete("big")
-        c.check("the deletion is taken", code == NONE, f"deleted with {code} after {time.monotonic() - began:.2f} s")
-        others.judge()
+        c.check("the deletion is accepted", code == NONE, f"deleted with {code} after {time.monotonic() - began:.2f} s")
+        others.evaluate()
         until = time.monotonic() + 60
         while folders(broker) and time.monotonic() < until:
             time.sleep(0.1)
-        c.check("their files go", not folders(broker), f"files gone after {time.monotonic() - began:.1f} s")
-        others.judge()
+        c.check("the files are deleted", not folders(broker), f"files gone after {time.monotonic() - began:.1f} s")
+        others.evaluate()
 
 
 def folders(broker):

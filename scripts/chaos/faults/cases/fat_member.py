@@ -1,9 +1,8 @@
-"""Members of groups with much metadata.
+"""Group members with large metadata.
 
-big   a member joins again and again whose record no batch of the topic holds, and leaves; its neighbours on the same
-      coordinator go on
-stay  500 groups of one member with 1 MB of metadata, twice --memory in all, which stay
-gone  1 000 members with 1 MB of metadata join, and go before they have an answer: what is kept of them?
+big   a member too large for one offsets-topic batch joins repeatedly; other groups on its coordinator must keep working
+stay  500 groups each keep one member with 1 MB of metadata, twice --memory in total
+gone  1,000 members with 1 MB of metadata join and disconnect before the response; their memory must be released
 """
 
 import collections
@@ -31,7 +30,7 @@ def big(c):
     client = c.client(broker)
     client.find_coordinator("h")
     client.create("t", 1000)
-    # What the coordinator reads again if it gives up what it knows.
+    # Data that the coordinator would have to reload if it discarded its state.
     for number in range(500):
         client.send("OffsetCommit", 2, commits("h", number))
         client.receive()
@@ -39,31 +38,31 @@ def big(c):
         codes, until = [], time.monotonic() + 12
         while time.monotonic() < until:
             client = c.client(broker, timeout=20)
-            answer = client.ask("JoinGroup", 2, joining("h", os.urandom(20_000_000)))
-            codes.append(answer["ErrorCode"])
-            if answer["ErrorCode"] == NONE:
+            response = client.request("JoinGroup", 2, joining("h", os.urandom(20_000_000)))
+            codes.append(response["ErrorCode"])
+            if response["ErrorCode"] == NONE:
                 codes.append(
-                    client.ask(
+                    client.request(
                         "SyncGroup",
                         0,
                         {
                             "GroupId": "h",
-                            "GenerationId": answer["GenerationId"],
-                            "MemberId": answer["MemberId"],
-                            "Assignments": [{"MemberId": answer["MemberId"], "Assignment": b"\0" * 4}],
+                            "GenerationId": response["GenerationId"],
+                            "MemberId": response["MemberId"],
+                            "Assignments": [{"MemberId": response["MemberId"], "Assignment": b"\0" * 4}],
                         },
                     )["ErrorCode"]
                 )
-                client.ask("LeaveGroup", 0, {"GroupId": "h", "MemberId": answer["MemberId"]})
+                client.request("LeaveGroup", 0, {"GroupId": "h", "MemberId": response["MemberId"]})
             client.close()
             time.sleep(0.2)
-        refused = set(codes) - {NONE}
+        rejected = set(codes) - {NONE}
         c.check(
-            "the join is refused, with a code that does not say to try again",
-            refused and not refused & set(COORDINATOR_ERRORS),
-            f"{len(codes)} answers, codes {sorted(set(codes))}",
+            "the join is rejected with a non-retriable error",
+            rejected and not rejected & set(COORDINATOR_ERRORS),
+            f"{len(codes)} responses, codes {sorted(set(codes))}",
         )
-        others.judge()
+        others.evaluate()
 
 
 def stay(c):
@@ -74,16 +73,16 @@ def stay(c):
         codes = collections.Counter()
         for number in range(500):
             client = c.client(broker)
-            answer = client.ask("JoinGroup", 2, joining(f"h{number}", metadata))
-            code = answer["ErrorCode"]
+            response = client.request("JoinGroup", 2, joining(f"h{number}", metadata))
+            code = response["ErrorCode"]
             if code == NONE:
-                me = {"GroupId": f"h{number}", "GenerationId": answer["GenerationId"], "MemberId": answer["MemberId"]}
-                assignments = [{"MemberId": answer["MemberId"], "Assignment": b"\0" * 4}]
-                code = client.ask("SyncGroup", 0, {**me, "Assignments": assignments})["ErrorCode"]
+                me = {"GroupId": f"h{number}", "GenerationId": response["GenerationId"], "MemberId": response["MemberId"]}
+                assignments = [{"MemberId": response["MemberId"], "Assignment": b"\0" * 4}]
+                code = client.request("SyncGroup", 0, {**me, "Assignments": assignments})["ErrorCode"]
             codes[code] += 1
         c.note(f"joins by code {dict(codes)}")
-        c.check("some join", codes[NONE] > 0)
-        others.judge()
+        c.check("at least one member joins", codes[NONE] > 0)
+        others.evaluate()
     c.note(f"RSS {broker.memory():.0f} MiB")
 
 
@@ -98,7 +97,7 @@ def gone(c):
             time.sleep(0.005)
             client.close()
         time.sleep(2)
-        others.judge()
+        others.evaluate()
     c.note(f"RSS {broker.memory():.0f} MiB after 1000 members of 1 MB")
 
 

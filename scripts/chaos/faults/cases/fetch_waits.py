@@ -1,9 +1,8 @@
-"""Readers that wait: what is left of them when another partition has answered, or when their client is gone?
+"""A waiting fetch must release its resources when it completes or its client disconnects.
 
-two   20 consumers of one hot and seven idle partitions, first with a wait of 20 ms, then of 10 minutes: the longer wait
-      costs nothing, also not by and by
-gone  clients ask for a partition without records, to wait for ever, and go
-many  1500 clients wait for more bytes (fetch.min.bytes) than there are, others ask for little, and then all 1500 go
+two   20 consumers read one busy and seven idle partitions; a 10-minute fetch wait must cost no more than a 20 ms wait
+gone  clients fetch from an empty partition with an unlimited wait, then disconnect
+many  1,500 clients wait for an unreachable fetch.min.bytes while others send small requests, then all disconnect
 """
 
 import multiprocessing
@@ -19,17 +18,17 @@ CONSUMERS, SECONDS = 20, 12
 
 
 def consume(port, wait_ms, counts, ended):
-    """In a process of its own: consumers in threads, and a producer."""
+    """Runs consumer threads and a producer in a separate process."""
     small = batch([record(b"x" * 100)])
 
     def consumer(index):
         client, offset = Client(port, timeout=60), 0
         while not ended.is_set():
             client.send(*FETCH, fetch("t", [(0, offset)] + [(p, 0) for p in range(1, 8)], wait_ms=wait_ms))
-            answer = client.receive()
-            # The high watermark of the hot partition, the first of the answer: after correlation id, throttle time,
-            # count, name, count, index and error.
-            offset = int.from_bytes(answer[25:33], "big")
+            response = client.receive()
+            # Read the high watermark of the busy partition, which is first in the response. It follows the correlation
+            # id, throttle time, topic count, name, partition count, index and error code.
+            offset = int.from_bytes(response[25:33], "big")
             counts[index] += 1
 
     for index in range(CONSUMERS):
@@ -40,7 +39,7 @@ def consume(port, wait_ms, counts, ended):
 
 
 def measure(c, broker, wait_ms):
-    """By quarters of the time: fetches, and microseconds of processor time for each."""
+    """Returns the fetch count and the CPU microseconds per fetch, for each quarter of the run."""
     fork = multiprocessing.get_context("fork")
     counts, ended = fork.Array("q", CONSUMERS, lock=False), fork.Event()
     process = fork.Process(target=consume, args=(broker.port, wait_ms, counts, ended), daemon=True)
@@ -61,16 +60,16 @@ def measure(c, broker, wait_ms):
 def two(c):
     metrics = f"127.0.0.1:{free_port()}"
     broker = c.start(flags=("--metrics", metrics))
-    # What is produced meanwhile stays in the tail cache, as it should.
-    kept = lambda: broker.memory() - account(metrics, "tail_cache")
+    # Exclude the tail cache, which is expected to keep newly produced records.
+    kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
     c.client(broker).create("t", 8)
     short = measure(c, broker, 20)
     before = kept()
     long = measure(c, broker, 600_000)
     shown = "/".join(f"{cost:.0f}" for _, cost in short), "/".join(f"{cost:.0f}" for _, cost in long)
     cheapest = min(cost for _, cost in short)
-    c.note(f"us a fetch by quarters: wait 20 ms {shown[0]}, 10 min {shown[1]}")
-    c.note(f"{long[-1][0] / (SECONDS / 4):.0f} fetches/s at last")
+    c.note(f"us per fetch by quarter: wait 20 ms {shown[0]}, 10 min {shown[1]}")
+    c.note(f"{long[-1][0] / (SECONDS / 4):.0f} fetches/s at the end")
     c.check(
         "a long wait costs no more than a short one",
         long[-1][1] <= 1.6 * cheapest,
@@ -87,8 +86,8 @@ def two(c):
 def gone(c):
     metrics = f"127.0.0.1:{free_port()}"
     broker = c.start(flags=("--metrics", metrics))
-    # The others' records stay in the tail cache, as they should: only what is not theirs counts.
-    kept = lambda: broker.memory() - account(metrics, "tail_cache")
+    # Exclude the tail cache, which is expected to keep the other clients' records.
+    kept = lambda: broker.memory() - memory_used(metrics, "tail_cache")
     client = c.client(broker)
     client.create("t", 8)
     with c.others(broker) as others:
@@ -100,16 +99,16 @@ def gone(c):
                 reader.send(*FETCH, fetch("t", [(p % 8, 0) for p in range(partitions)], wait_ms=2**31 - 1))
                 time.sleep(pause)
                 reader.close()
-        # On a busy machine the broker comes to their ends late.
+        # On a busy machine, the broker may notice the disconnects late.
         until = time.monotonic() + 20
         while (left := kept() - base) > 32 and time.monotonic() < until:
             time.sleep(0.5)
-        c.check("nothing is kept of clients that are gone", left <= 32, f"{left:.0f} MiB kept of 20 400 gone clients")
+        c.check("memory of disconnected clients is released", left <= 32, f"{left:.0f} MiB retained after 20,400 disconnects")
         began = time.monotonic()
         client.produce("t", [(p, batch([record(b"x")])) for p in range(8)])
         took = time.monotonic() - began
-        c.check("a produce there does not wait for the dead", took <= 1, f"produce {took * 1e3:.0f} ms", timing=True)
-        others.judge()
+        c.check("abandoned fetches do not delay a produce", took <= 1, f"produce {took * 1e3:.0f} ms", timing=True)
+        others.evaluate()
 
 
 def many(c):
@@ -128,13 +127,13 @@ def many(c):
         for reader in readers:
             reader.close()
         time.sleep(3)
-        others.judge()
+        others.evaluate()
 
 
-def account(metrics, its_class):
-    """What a broker says that it holds in a class of its accounts, in MiB."""
-    with urllib.request.urlopen(f"http://{metrics}/metrics", timeout=10) as answer:
-        found = re.search(rf'^corelog_memory_used_bytes{{class="{its_class}"}} (\d+)$', answer.read().decode(), re.MULTILINE)
+def memory_used(metrics, memory_class):
+    """Returns the broker's reported memory use for one class, in MiB."""
+    with urllib.request.urlopen(f"http://{metrics}/metrics", timeout=10) as response:
+        found = re.search(rf'^corelog_memory_used_bytes{{class="{memory_class}"}} (\d+)$', response.read().decode(), re.MULTILINE)
     return int(found[1]) / 2**20
 
 

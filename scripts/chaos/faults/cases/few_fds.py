@@ -1,10 +1,10 @@
-"""1024 file descriptors, soft and hard, as in an ordinary shell: a lack of them is no broken disk.
+"""Runs with a limit of 1,024 file descriptors. Running out must not be treated as a disk failure.
 
-partitions   700 partitions get data, more files than descriptors
-sentence     idle connections take all that are left: that is said, but not all the time
-connections  the same, then 700 partitions want their files
-soft         a soft limit of 256 below the hard one: it is raised, and nothing is refused
-both         2 000 partitions with data, and 2 000 connections; kill -9, and a start under the same limit serves them
+partitions   700 partitions receive data and need more files than the limit allows
+warning      idle connections use up the descriptors; the broker logs a rate-limited warning
+connections  the same, and then 700 partitions need their files
+soft         the soft limit is 256; the broker raises it and rejects nothing
+both         2,000 partitions and 2,000 connections; after kill -9, the broker recovers under the same limit
 """
 
 import collections
@@ -14,30 +14,30 @@ import time
 
 from wire import NONE, PRODUCE, Client, batch, produce, record
 
-# Soft and hard.
+# Soft and hard limit.
 LIMIT = (1024, 1024)
-SENTENCE = re.compile(r"descriptor|open files|nofile|connections", re.I)
+WARNING = re.compile(r"descriptor|open files|nofile|connections", re.I)
 
 
 def fill(c, client, partitions, rounds):
-    """Rounds of 20 kB to each partition; how much was taken by partition. Every request has its answer."""
+    """Produces rounds of 20 kB per partition and expects a response to each. Returns the accepted count per partition."""
     data = batch([record(os.urandom(20_000))])
-    taken, refused, answered = collections.Counter(), collections.Counter(), True
+    taken, rejected, responded = collections.Counter(), collections.Counter(), True
     try:
         for _ in range(rounds):
             for first in range(0, partitions, 50):
                 parts = range(first, min(partitions, first + 50))
                 for partition, code in zip(parts, client.produce("t", [(p, data) for p in parts])):
-                    (refused if code else taken)[code or partition] += 1
+                    (rejected if code else taken)[code or partition] += 1
     except (OSError, EOFError) as error:
-        answered = f"{type(error).__name__} {error}"
-    c.check("each produce is taken, or refused with its code", answered is True, otherwise=answered)
-    c.note(f"{sum(taken.values())} batches taken" + (f", refused {dict(refused)}" if refused else ""))
+        responded = f"{type(error).__name__} {error}"
+    c.check("each produce is accepted or rejected with an error code", responded is True, otherwise=responded)
+    c.note(f"{sum(taken.values())} batches accepted" + (f", rejected {dict(rejected)}" if rejected else ""))
     return taken
 
 
 def holds(c, broker, partitions, taken):
-    """After a kill -9 and a start under the same limit everything taken is served, and records are taken."""
+    """After kill -9 and a restart under the same limit, checks that accepted records are readable and writes succeed."""
     client = c.client(broker)
     missing = unread = 0
     for first in range(0, partitions, 50):
@@ -46,7 +46,7 @@ def holds(c, broker, partitions, taken):
             missing += part["HighWatermark"] < taken[part["PartitionIndex"]]
             unread += part["ErrorCode"] != NONE or (taken[part["PartitionIndex"]] > 0 and not part["Records"])
     c.check(
-        "a start serves all that was acknowledged",
+        "all acknowledged records are readable after a restart",
         not missing and not unread,
         otherwise=f"{missing} partitions short, {unread} unread",
     )
@@ -56,7 +56,7 @@ def holds(c, broker, partitions, taken):
 
 
 def no_broken_disk(c, broker):
-    c.check("no sentence blames the disk", "disk has failed" not in broker.said())
+    c.check("the log reports no disk failure", "disk has failed" not in broker.printed())
 
 
 def partitions(c):
@@ -75,14 +75,14 @@ def soft(c):
     client = c.client(broker, timeout=20)
     client.create("t", 700)
     taken = fill(c, client, 700, 8)
-    c.check("all is taken", sum(taken.values()) == 8 * 700, otherwise=f"{sum(taken.values())} of {8 * 700}")
+    c.check("all batches are accepted", sum(taken.values()) == 8 * 700, otherwise=f"{sum(taken.values())} of {8 * 700}")
     no_broken_disk(c, broker)
     broker.kill()
     holds(c, c.again(broker), 700, taken)
 
 
 def idle(broker, count):
-    """Connections that say nothing, as many as are let in."""
+    """Opens as many idle connections as the broker accepts."""
     clients = []
     while len(clients) < count:
         try:
@@ -92,17 +92,17 @@ def idle(broker, count):
     return clients
 
 
-def sentence(c):
+def warning(c):
     broker = c.start(memory=512, descriptors=LIMIT)
-    before = len(broker.said())
+    before = len(broker.printed())
     flood = idle(broker, 1500)
     time.sleep(5)
-    lines = [line for line in broker.said()[before:].splitlines() if SENTENCE.search(line)]
+    lines = [line for line in broker.printed()[before:].splitlines() if WARNING.search(line)]
     c.check(
-        "a lack of descriptors is said once a minute",
+        "descriptor exhaustion is logged once per minute",
         1 <= len(lines) <= 2,
-        f"{len(lines)} lines in some 10 s",
-        otherwise=broker.last_words(),
+        f"{len(lines)} lines in about 10 s",
+        otherwise=broker.last_message(),
     )
     c.note(f"{len(flood)} idle connections")
 
@@ -115,13 +115,13 @@ def connections(c):
         flood = idle(broker, 1500)
         c.note(f"{len(flood)} idle connections")
         taken = fill(c, client, 700, 10)
-        others.judge()
+        others.evaluate()
     no_broken_disk(c, broker)
     for one in flood:
         one.close()
     began = time.monotonic()
     c.client(broker, timeout=10).produce("t", [(0, batch([record(b"x")]))])
-    c.check("with descriptors again, a new connection is served", True, f"after {time.monotonic() - began:.2f} s")
+    c.check("a new connection is served once descriptors are free", True, f"after {time.monotonic() - began:.2f} s")
     broker.kill()
     holds(c, c.again(broker), 700, taken)
 
@@ -131,7 +131,7 @@ def both(c):
     first = c.client(broker, timeout=20)
     first.create("t", 2000)
     taken = fill(c, first, 2000, 3)
-    before = len(broker.said())
+    before = len(broker.printed())
     clients = idle(broker, 2000)
     small = batch([record(b"x" * 100)])
     sent = []
@@ -146,16 +146,16 @@ def both(c):
     served = 0
     for number, client in enumerate(sent):
         try:
-            code = client.answer(*PRODUCE)["Responses"][0]["PartitionResponses"][0]["ErrorCode"]
+            code = client.response(*PRODUCE)["Responses"][0]["PartitionResponses"][0]["ErrorCode"]
             served += 1
             taken[number] += code == NONE
         except (OSError, EOFError):
             pass
     c.note(f"{served} of 2000 connections served")
     c.check(
-        "who is not served is refused with a sentence",
-        served == 2000 or SENTENCE.search(broker.said()[before:]),
-        otherwise=broker.last_words(),
+        "rejected connections are logged",
+        served == 2000 or WARNING.search(broker.printed()[before:]),
+        otherwise=broker.last_message(),
     )
     no_broken_disk(c, broker)
     broker.kill()
@@ -164,4 +164,4 @@ def both(c):
     holds(c, c.again(broker), 2000, taken)
 
 
-VARIANTS = {"partitions": partitions, "sentence": sentence, "soft": soft, "connections": connections, "both": both}
+VARIANTS = {"partitions": partitions, "warning": warning, "soft": soft, "connections": connections, "both": both}

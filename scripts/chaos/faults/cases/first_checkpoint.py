@@ -1,4 +1,4 @@
-"""600 000 records of a new topic, kill -9 before the first checkpoint: does the start say that it removes them?"""
+"""Writes 600,000 records to a new topic and kills the broker before its first checkpoint. Recovery must remove nothing."""
 
 from wire import NONE, batch, record
 
@@ -15,14 +15,14 @@ def first_checkpoint(c):
         assert client.produce("t", [(number % PARTITIONS, data)]) == [NONE]
     broker.kill()
     broker = c.again(broker)
-    frightening = [line for line in broker.said().splitlines() if "removing" in line]
+    removals = [line for line in broker.printed().splitlines() if "removing" in line]
     c.check(
-        "nothing of a known topic is removed, and no line says so",
-        not frightening,
-        otherwise=f"{len(frightening)} lines, the first: {frightening[:1]}",
+        "recovery logs no removal for an existing topic",
+        not removals,
+        otherwise=f"{len(removals)} lines, the first: {removals[:1]}",
     )
     high = sum(part["HighWatermark"] for part in c.client(broker).fetch("t", [(p, 0) for p in range(PARTITIONS)]))
-    c.check("nothing acknowledged is lost", high == RECORDS, f"{high} of {RECORDS} records there")
+    c.check("nothing acknowledged is lost", high == RECORDS, f"{high} of {RECORDS} records present")
 
 
 VARIANTS = {"": first_checkpoint}

@@ -1,4 +1,4 @@
-"""A clean stop, then something else fills the disk, then two starts."""
+"""After a clean shutdown, another process fills the disk. The broker must then start twice."""
 
 import os
 

@@ -1,6 +1,6 @@
-"""Requests of all APIs and versions with edge values against a broker with topics, groups and transactions.
+"""Sends requests of all APIs and versions, with boundary values, to a broker with topics, groups and transactions.
 
-20 s of one seed; with LONG=1 two minutes of each of three.
+Runs one seed for 20 s, or with LONG=1 three seeds for two minutes each.
 """
 
 import random
@@ -19,8 +19,8 @@ SETTINGS = (
     "transaction.state.log.num.partitions=4",
     "allow.everyone.if.no.acl.found=true",
 )
-# Produce, Fetch, groups, transactions and share groups are asked more often, DeleteTopics and UpdateFeatures seldom:
-# they leave nothing to ask for.
+# Favor Produce, Fetch, groups, transactions and share groups. DeleteTopics and UpdateFeatures are rare, because they
+# remove the state that other requests exercise.
 OFTEN = {0, 1, 8, 9, 11, 12, 14, 22, 24, 25, 26, 28, 68, 69, 76, 78, 79, 83, 84, 85, 86, 87, 90, 91, 92}
 SELDOM = {20: 0.3, 57: 0.15}
 
@@ -40,41 +40,41 @@ SUBSCRIPTIONS = [
 
 
 class Edges:
-    """Values at the edges of their types, and often enough ones that mean something here."""
+    """Generates boundary values for each type, mixed with values that are valid on this broker."""
 
-    def __init__(self, chance, topic_ids):
-        self.chance, self.topic_ids = chance, topic_ids
+    def __init__(self, rng, topic_ids):
+        self.rng, self.topic_ids = rng, topic_ids
 
     def tagged(self, field):
-        return self.chance.random() < 0.5
+        return self.rng.random() < 0.5
 
     def array(self, path, nullable, make):
-        often = self.chance.random()
+        often = self.rng.random()
         if nullable and often < 0.15:
             return None
-        count = 0 if often < 0.2 else 1 if often < 0.8 else 2 if often < 0.95 else self.chance.choice([3, 5, 20])
+        count = 0 if often < 0.2 else 1 if often < 0.8 else 2 if often < 0.95 else self.rng.choice([3, 5, 20])
         return [make() for _ in range(count)]
 
     def leaf(self, path, kind, nullable):
         name = path.rsplit(".", 1)[1].lower()
-        if nullable and self.chance.random() < 0.2:
+        if nullable and self.rng.random() < 0.2:
             return None
         if kind in ("string", "bytes"):
             return self.string(path, name) if kind == "string" else self.blob(path)
         if kind == "records":
             return self.records()
         if kind == "uuid":
-            return self.chance.choice(self.topic_ids * 2 + [bytes(16), bytes(15) + b"\1", self.chance.randbytes(16)])
+            return self.rng.choice(self.topic_ids * 2 + [bytes(16), bytes(15) + b"\1", self.rng.randbytes(16)])
         if kind == "float64":
-            return self.chance.choice([0.0, 1.0, -1.0, 1e9, float("nan"), float("inf"), 1e-300, 1e308])
+            return self.rng.choice([0.0, 1.0, -1.0, 1e9, float("nan"), float("inf"), 1e-300, 1e308])
         return {} if kind == "struct" else self.integer(name, kind)
 
     def integer(self, name, kind):
         if kind == "bool":
-            return self.chance.random() < 0.5
+            return self.rng.random() < 0.5
         bits = int(kind.lstrip("uint"))
         lowest, highest = (0, 2**bits - 1) if kind[0] == "u" else (-(2 ** (bits - 1)), 2 ** (bits - 1) - 1)
-        known = self.known(name) if self.chance.random() < 0.7 else None
+        known = self.known(name) if self.rng.random() < 0.7 else None
         edges = [
             0,
             0,
@@ -97,7 +97,7 @@ class Edges:
             highest // 2,
             1 << bits // 2,
         ]
-        return max(lowest, min(highest, self.chance.choice(known or edges)))
+        return max(lowest, min(highest, self.rng.choice(known or edges)))
 
     def known(self, name):
         for word, values in (
@@ -117,7 +117,7 @@ class Edges:
         return None
 
     def string(self, path, name):
-        pick, number = self.chance.choice, self.chance.randrange(50)
+        pick, number = self.rng.choice, self.rng.randrange(50)
         if "topic" in name or (name == "name" and "topic" in path.lower()):
             return pick(
                 [
@@ -135,7 +135,7 @@ class Edges:
         for word, values in (
             ("transactionalid", ["x", "x", "y", f"z{number}", ""]),
             ("group", ["g", "g", "h", "s", "sg", ""]),
-            ("member", ["", "m1", "m2", f"{self.chance.getrandbits(64):x}"]),
+            ("member", ["", "m1", "m2", f"{self.rng.getrandbits(64):x}"]),
             ("assignor", ["range", "uniform", "simple", "x"]),
             ("protocol", ["consumer", "connect", "range", "p"]),
             ("key", ["g", "x", "g:AAAAAAAAAAAAAAAAAAAAAA:0", "sg:", "::", "a:b:c:d"]),
@@ -149,16 +149,16 @@ class Edges:
         return pick(["", "a", "User:a", "*", "x" * 300, "é", "client-id", "user", "ip", "127.0.0.1", "1"])
 
     def blob(self, path):
-        pick = self.chance.choice
+        pick = self.rng.choice
         if "metadata" in path.lower() or "assignment" in path.lower():
-            return pick([*SUBSCRIPTIONS, self.chance.randbytes(20)])
-        return pick([b"", bytes(4), self.chance.randbytes(10)])
+            return pick([*SUBSCRIPTIONS, self.rng.randbytes(20)])
+        return pick([b"", bytes(4), self.rng.randbytes(10)])
 
     def records(self):
-        pick = self.chance.choice
-        made = [record(b"v" * pick([0, 1, 100]), number, b"k") for number in range(self.chance.randrange(1, 4))]
+        pick = self.rng.choice
+        made = [record(b"v" * pick([0, 1, 100]), number, b"k") for number in range(self.rng.randrange(1, 4))]
         lies = {}
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             lies = {"count": pick([0, 1, -1, 2**31 - 1, 5]), "last": pick([0, -1, 2**31 - 1, 5])}
         return batch(
             made,
@@ -174,35 +174,35 @@ class Edges:
 def fuzz(seed, seconds):
     def fuzz_live(c):
         broker = c.start(settings=SETTINGS)
-        chance = random.Random(seed)
-        edges = Edges(chance, remake(broker))
+        rng = random.Random(seed)
+        edges = Edges(rng, remake(broker))
         versions = served(c.client(broker))
         apis = [api for api in APIS.values() if api.key in versions]
         weights = [3 if api.key in OFTEN else SELDOM.get(api.key, 1) for api in apis]
         clients = [Client(broker.port) for _ in range(CONNECTIONS)]
-        asked = answered = 0
+        asked = responded = 0
         last, until, remade = [], time.monotonic() + seconds, time.monotonic()
         while time.monotonic() < until:
-            api = chance.choices(apis, weights)[0]
-            version = chance.randint(*versions[api.key])
-            at = chance.randrange(CONNECTIONS)
-            clients[at].socket.settimeout(chance.choice((0.05, 0.3)))
+            api = rng.choices(apis, weights)[0]
+            version = rng.randint(*versions[api.key])
+            at = rng.randrange(CONNECTIONS)
+            clients[at].socket.settimeout(rng.choice((0.05, 0.3)))
             last = [*last[-2:], f"{api.name} v{version}"]
             try:
                 clients[at].send(api.name, version, schema.compose(api, version, edges))
                 asked += 1
                 clients[at].receive()
-                answered += 1
+                responded += 1
             except (OSError, EOFError):
                 time.sleep(0.02)
                 if broker.ended():
-                    c.check("no request ends the broker", False, f"the last three: {', '.join(last)}")
+                    c.check("no request crashes the broker", False, f"the last three: {', '.join(last)}")
                     return
                 clients[at].close()
                 clients[at] = Client(broker.port)
             if time.monotonic() - remade > 2:
                 edges.topic_ids, remade = remake(broker) or edges.topic_ids, time.monotonic()
-        c.note(f"{asked} requests, {answered} answered")
+        c.note(f"{asked} requests, {responded} responses")
         broker.kill()
         broker = c.again(broker)
         time.sleep(1)
@@ -211,7 +211,7 @@ def fuzz(seed, seconds):
 
 
 def remake(broker):
-    """Makes again what was deleted; the topics' ids. What was sent may have made that impossible for a while."""
+    """Recreates deleted topics and returns the topic ids. Earlier requests may make this fail temporarily."""
     client, ids = Client(broker.port, timeout=5), []
     try:
         for topic in ("t", "u"):

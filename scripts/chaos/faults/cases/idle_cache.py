@@ -1,6 +1,6 @@
-"""A burst larger than --memory, kill -9, and a start of which nobody wants anything: what stays in memory?
+"""Checks the memory of an idle broker after a burst larger than --memory, kill -9 and a restart.
 
-Its cache is half of --memory. Eviction must not wait for somebody to write.
+The cache is half of --memory. Eviction must run even when no client writes.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Batches that each take a good part of --memory: six clients send two of 39 MB each. What do they take, and what stays?"""
+"""Six clients each send two 39 MB batches, a large share of --memory. Measures peak and retained memory."""
 
 import os
 import threading
@@ -24,11 +24,11 @@ def large_batches(c):
         thread.start()
     for thread in threads:
         thread.join()
-    c.check("all are taken", codes == [NONE] * CLIENTS * BATCHES, otherwise=f"codes {codes}")
+    c.check("all batches are accepted", codes == [NONE] * CLIENTS * BATCHES, otherwise=f"codes {codes}")
     time.sleep(12)
     c.note(f"RSS {broker.memory():.0f} MiB 12 s later")
     part = c.client(broker).fetch("t", [(0, 1)], partition_max_bytes=1)[0]
-    c.check("they are read back", (part["Records"] or b"")[12:] == data[12:], otherwise=f"error {part['ErrorCode']}")
+    c.check("the batches can be read back", (part["Records"] or b"")[12:] == data[12:], otherwise=f"error {part['ErrorCode']}")
 
 
 VARIANTS = {"": large_batches}

@@ -1,4 +1,4 @@
-"""3 000 partitions with a record each: memory, idle cost, what others wait, and starts. With LONG=1 10 000."""
+"""Checks memory, idle CPU, latency and startup with 3,000 partitions of one record each (10,000 with LONG=1)."""
 
 import os
 import time
@@ -16,7 +16,7 @@ def many_partitions(c):
     began = time.monotonic()
     for number in range(TOPICS):
         client.create(f"big-{number}", EACH)
-    c.note(f"{TOPICS * EACH} partitions made in {time.monotonic() - began:.1f} s, RSS {broker.memory():.0f} MiB")
+    c.note(f"{TOPICS * EACH} partitions created in {time.monotonic() - began:.1f} s, RSS {broker.memory():.0f} MiB")
     cpu = broker.cpu()
     time.sleep(5)
     idle = 100 * (broker.cpu() - cpu) / 5
@@ -28,16 +28,16 @@ def many_partitions(c):
         for number in range(TOPICS):
             for first in range(0, EACH, 500):
                 codes |= set(client.produce(f"big-{number}", [(p, small) for p in range(first, first + 500)]))
-        c.check("all records are taken", codes == {NONE}, otherwise=f"codes {codes}")
-        # A checkpoint comes first: what a start does without one is the matter of first_checkpoint.
+        c.check("all records are accepted", codes == {NONE}, otherwise=f"codes {codes}")
+        # Wait for a checkpoint. The first_checkpoint case covers recovery without one.
         time.sleep(3)
         large = batch([record(os.urandom(900_000))])
         for number in range(500):
             client.produce("probe", [(number % 2, large)])
-            # A writer at full speed would fill the journal before thousands of segments are flushed, and all wait for that.
+            # An unthrottled writer would fill the journal before thousands of segments are flushed, and block all clients.
             time.sleep(0.02)
         time.sleep(3)
-        others.judge()
+        others.evaluate()
     c.note(f"RSS {broker.memory():.0f} MiB, {broker.descriptors()} descriptors")
     broker.kill()
     broker = c.again(broker)

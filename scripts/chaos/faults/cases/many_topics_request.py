@@ -1,4 +1,4 @@
-"""CreateTopics of 100 000 names, validate only: do others get topics and producer ids?"""
+"""Sends a validate-only CreateTopics with 100,000 names. Other clients must still get topics and producer ids."""
 
 import struct
 import time
@@ -19,11 +19,11 @@ def many_topics(c):
     )
     with c.others(broker, topics=True) as others:
         began = time.monotonic()
-        codes = {topic["ErrorCode"] for topic in client.ask("CreateTopics", 2, body)["Topics"]}
+        codes = {topic["ErrorCode"] for topic in client.request("CreateTopics", 2, body)["Topics"]}
         c.note(
-            f"{NAMES} names in {len(body) / 1e6:.1f} MB: answered after {time.monotonic() - began:.2f} s, codes {codes}"
+            f"{NAMES} names in {len(body) / 1e6:.1f} MB: response after {time.monotonic() - began:.2f} s, codes {codes}"
         )
-        others.judge()
+        others.evaluate()
 
 
 VARIANTS = {"": many_topics}

@@ -1,7 +1,7 @@
-"""Each partition of one topic gets two small records and is left alone; another topic is written on and on.
+"""One topic is idle after two small records per partition, while another is written continuously.
 
-Memory stays within --memory, and a GB of the busy topic costs what it does without the idle one. Wants LOADGEN, or
-loadgen beside the broker.
+Memory must stay within the limit, and the idle topic must not raise the CPU cost per GB. Needs LOADGEN, or loadgen in
+the broker's directory.
 """
 
 import os
@@ -18,7 +18,7 @@ def mixed(memory):
     def mixed_load(c):
         loadgen = os.environ.get("LOADGEN") or pathlib.Path(c.binary).parent / "loadgen"
         if not os.access(loadgen, os.X_OK):
-            raise Skipped(f"there is no {loadgen}")
+            raise Skipped(f"{loadgen} not found")
         broker = c.start(memory=memory, journal=None)
 
         def run(topic, *words):
@@ -38,15 +38,15 @@ def mixed(memory):
                 str(broker.process.pid),
                 *words,
             ]
-            said = subprocess.run(command, capture_output=True, text=True, timeout=120)
-            cost = re.search(r"broker CPU.*?([\d.]+) CPU-s/GB", said.stdout + said.stderr)
+            printed = subprocess.run(command, capture_output=True, text=True, timeout=120)
+            cost = re.search(r"broker CPU.*?([\d.]+) CPU-s/GB", printed.stdout + printed.stderr)
             return float(cost[1]) if cost else None
 
         def busy():
             cost = run(
                 "busy", "--create", "24", "--record-bytes", "4000", "--batch-bytes", "500000", "--connections", "8"
             )
-            assert cost, f"loadgen ended; {broker.last_words()}"
+            assert cost, f"loadgen failed; {broker.last_message()}"
             return cost
 
         alone = busy()
@@ -63,11 +63,11 @@ def mixed(memory):
             "--records",
             "800",
         )
-        beside = [busy() for _ in range(4)]
+        with_idle = [busy() for _ in range(4)]
         c.check(
-            "a GB costs no more beside an idle topic",
-            beside[-1] <= COST_FACTOR * alone,
-            f"CPU-s/GB alone {alone:.2f}, beside an idle topic {' '.join(f'{cost:.2f}' for cost in beside)}",
+            "an idle topic does not raise CPU per GB",
+            with_idle[-1] <= COST_FACTOR * alone,
+            f"CPU-s/GB alone {alone:.2f}, with an idle topic {' '.join(f'{cost:.2f}' for cost in with_idle)}",
             timing=True,
         )
 

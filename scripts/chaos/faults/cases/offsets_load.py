@@ -1,7 +1,4 @@
-"""Millions of commits of one group pile up: how long is it without its coordinator after a start?
-
-Four million commits, with LONG=1 eight million as well.
-"""
+"""Measures coordinator load time after a restart, with 4 million commits in one group (also 8 million with LONG=1)."""
 
 import struct
 import time
@@ -14,7 +11,7 @@ LIMIT_SECONDS = 0.5
 
 
 def commits(group, offset):
-    """The body of an OffsetCommit of version 2: 1 000 partitions of topic t."""
+    """Builds an OffsetCommit v2 body for 1,000 partitions of topic t."""
     head = (
         text(group) + struct.pack(">i", -1) + text("") + struct.pack(">qi", -1, 1) + text("t") + struct.pack(">i", 1000)
     )
@@ -30,9 +27,9 @@ def load(count):
         codes = set()
         for number in range(1, count // 1000 + 1):
             client.send("OffsetCommit", 2, commits("g", number))
-            # After the correlation id, a count, a name, a count and an index.
+            # The error code follows the correlation id, topic count, name, partition count and index.
             codes.add(struct.unpack(">h", client.receive()[19:21])[0])
-        c.check("the commits are taken", codes == {NONE}, otherwise=f"codes {codes}")
+        c.check("the commits are accepted", codes == {NONE}, otherwise=f"codes {codes}")
         c.note(f"{size_mib(broker.data):.0f} MiB on disk")
         broker.kill()
         broker = c.again(broker)
@@ -48,13 +45,13 @@ def load(count):
             worst = max(worst, time.monotonic() - asked)
             time.sleep(0.005)
         c.check(
-            "the group has its coordinator 0.5 s after the start",
+            "the coordinator is available within 0.5 s of startup",
             waited is not None and waited <= LIMIT_SECONDS,
             f"{count} commits: {f'{waited:.2f}' if waited else 'over 60'} s",
             timing=True,
         )
         c.check(
-            "no small request of others waits over 1 s",
+            "small requests of other clients take at most 1 s",
             worst <= 1,
             f"produce meanwhile at worst {worst * 1e3:.0f} ms",
             timing=True,

@@ -1,8 +1,8 @@
-"""One file of one partition is damaged while the broker is stopped: what becomes of all others?
+"""Corrupts or removes a file while the broker is stopped. Unaffected partitions must keep working.
 
-gone, cut    its active segment is missing, or 1 MB short: that partition alone may refuse
-index        its offset index is missing
-checkpoints  the first of the two mirrors of every checkpoint is missing
+gone, truncated  one partition's active segment is missing, or 1 MB short; only that partition may return errors
+index            one partition's offset index is missing
+checkpoints      the first of the two copies of every checkpoint is missing
 """
 
 import collections
@@ -12,7 +12,7 @@ import time
 from wire import KAFKA_STORAGE_ERROR, NONE, batch, record
 
 
-def damage(how):
+def corruption(how):
     def one_bad_file(c):
         broker = c.start()
         client = c.client(broker)
@@ -21,51 +21,51 @@ def damage(how):
         for number in range(40):
             client.produce("t", [(number % 4, data)])
         time.sleep(2)
-        c.check("a clean stop", broker.stop() == 0, otherwise=broker.last_words())
+        c.check("a clean stop", broker.stop() == 0, otherwise=broker.last_message())
         segment = sorted((broker.data / "t-0").glob("*.log"))[-1]
         if how == "gone":
             segment.unlink()
-        elif how == "cut":
+        elif how == "truncated":
             os.truncate(segment, segment.stat().st_size - 1_000_000)
         elif how == "index":
             segment.with_suffix(".index").unlink()
         else:
             for mirror in broker.data.glob("@journal/*/checkpoint-*-a"):
                 mirror.unlink()
-        wounded = {0} if how in ("gone", "cut") else set()
-        for life in range(3):
+        corrupted = {0} if how in ("gone", "truncated") else set()
+        for incarnation in range(3):
             broker = c.again(broker)
-            serves(c, broker, data, wounded, life)
+            serves(c, broker, data, corrupted, incarnation)
             broker.kill()
 
     return one_bad_file
 
 
-def serves(c, broker, data, wounded, life):
+def serves(c, broker, data, corrupted, incarnation):
     client = c.client(broker, timeout=10)
     codes = collections.defaultdict(set)
     for partition in (1, 2, 3, 0):
         for _ in range(25):
             codes[partition] |= set(client.produce("t", [(partition, data)]))
     time.sleep(3)
-    healthy = {p: seen for p, seen in codes.items() if p not in wounded}
+    healthy = {p: seen for p, seen in codes.items() if p not in corrupted}
     c.check(
-        f"the other partitions take records, start {life + 1}",
+        f"the other partitions accept records, start {incarnation + 1}",
         all(seen == {NONE} for seen in healthy.values()),
         otherwise=f"codes {healthy}",
     )
-    for partition in wounded:
+    for partition in corrupted:
         c.check(
-            "the damaged partition takes records or says why not",
+            "the corrupt partition accepts records or returns an error",
             codes[partition] <= {NONE, KAFKA_STORAGE_ERROR, 2},
-            f"damaged: codes {codes[partition]}",
+            f"corrupt partition: codes {codes[partition]}",
         )
     lost = [
         part["PartitionIndex"]
         for part in client.fetch("t", [(p, 0) for p in healthy])
-        if part["ErrorCode"] != NONE or part["HighWatermark"] < 10 + 25 * (life + 1) or not part["Records"]
+        if part["ErrorCode"] != NONE or part["HighWatermark"] < 10 + 25 * (incarnation + 1) or not part["Records"]
     ]
-    c.check("all other partitions are read", not lost, otherwise=f"not: {lost}")
+    c.check("all other partitions are read", not lost, otherwise=f"unreadable: {lost}")
 
 
-VARIANTS = {how: damage(how) for how in ("gone", "cut", "index", "checkpoints")}
+VARIANTS = {how: corruption(how) for how in ("gone", "truncated", "index", "checkpoints")}

@@ -1,4 +1,4 @@
-"""One Fetch that names one partition 100 000 times, and one that waits for a record there."""
+"""Sends a Fetch that lists one partition 100,000 times, then one that also waits for a record."""
 
 import time
 
@@ -14,15 +14,15 @@ def one_fetch(c):
     with c.others(broker) as others:
         began = time.monotonic()
         client.send(*FETCH, fetch("t", [(0, 0)] * NAMED, wait_ms=500))
-        answer = client.answer(*FETCH)
-        c.note(f"{NAMED} times one partition: answered after {time.monotonic() - began:.2f} s")
-        codes = {part["ErrorCode"] for topic in answer["Responses"] for part in topic["Partitions"]}
-        c.check("the fetch is taken, or refused with its code", True, f"codes {codes}")
+        response = client.response(*FETCH)
+        c.note(f"{NAMED} times one partition: response after {time.monotonic() - began:.2f} s")
+        codes = {part["ErrorCode"] for topic in response["Responses"] for part in topic["Partitions"]}
+        c.check("the fetch is accepted or rejected with an error code", True, f"codes {codes}")
         client.send(*FETCH, fetch("t", [(0, 0)] * NAMED, wait_ms=5000))
         time.sleep(1)
         c.client(broker).produce("t", [(0, batch([record(b"x")]))])
         client.receive()
-        others.judge()
+        others.evaluate()
 
 
 VARIANTS = {"": one_fetch}

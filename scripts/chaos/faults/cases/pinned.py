@@ -1,4 +1,4 @@
-"""Stalled consumers of a trickle beside hot partitions: their small answers share buffers with the hot ones' data."""
+"""Consumers of a low-rate topic stall. Their small responses must not pin buffers shared with busy partitions."""
 
 import os
 import time
@@ -24,12 +24,12 @@ def pinned(c):
             for _ in range(3):
                 stalled.send(*FETCH, fetch("t", [(1, max(0, offset - 20))], wait_ms=100, partition_max_bytes=8 << 20))
             stalled.send(*FETCH, fetch("t", [(0, began)], wait_ms=100))
-        others.judge()
-    c.note(f"RSS {broker.memory():.0f} MiB beside {CONSUMERS} stalled consumers")
+        others.evaluate()
+    c.note(f"RSS {broker.memory():.0f} MiB with {CONSUMERS} stalled consumers")
     for stalled in c.clients[1:]:
         stalled.close()
     time.sleep(2)
-    c.note(f"{broker.memory():.0f} MiB when they are gone")
+    c.note(f"{broker.memory():.0f} MiB after they disconnect")
 
 
 VARIANTS = {"": pinned}

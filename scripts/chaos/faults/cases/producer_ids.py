@@ -1,8 +1,8 @@
-"""32 766 InitProducerId of one transactional id, one after another.
+"""Sends 32,766 sequential InitProducerId requests for one transactional id.
 
-With KAFKA=PORT an Apache Kafka that listens there is asked the same in turns, and the broker takes twice its time at most;
-without, the time is told and not judged. Each request is one durable write here and none with Kafka: what the disk
-needs for a flush decides.
+With KAFKA=PORT, the same requests go to Apache Kafka in alternation, and Corelog may take at most twice as long.
+Otherwise the time is only reported. Corelog makes one durable write per request and Kafka none, so the result depends
+on the disk's flush latency.
 """
 
 import os
@@ -15,20 +15,20 @@ ASK = {"TransactionalId": "x", "TransactionTimeoutMs": 60_000}
 
 
 def ready(client):
-    """The coordinator's topic is made when somebody looks for it."""
+    """Waits for the transaction coordinator. The first lookup creates its topic."""
     until = time.monotonic() + 15
-    client.ask("FindCoordinator", 1, {"Key": "x", "KeyType": 1})
-    while client.ask("InitProducerId", 0, ASK)["ErrorCode"] != NONE:
+    client.request("FindCoordinator", 1, {"Key": "x", "KeyType": 1})
+    while client.request("InitProducerId", 0, ASK)["ErrorCode"] != NONE:
         assert time.monotonic() < until, "there is no transaction coordinator"
         time.sleep(0.05)
     return client
 
 
-def ask(client, codes):
-    """A turn's requests; the seconds that they took."""
+def request(client, codes):
+    """Sends one round of requests and returns the elapsed seconds."""
     began = time.monotonic()
     for _ in range(REQUESTS // TURNS):
-        codes.add(client.ask("InitProducerId", 0, ASK)["ErrorCode"])
+        codes.add(client.request("InitProducerId", 0, ASK)["ErrorCode"])
     return time.monotonic() - began
 
 
@@ -37,14 +37,14 @@ def producer_ids(c):
     client, kafka = ready(c.client(c.start())), ready(Client(int(port))) if port else None
     codes, took, kafka_took = set(), 0.0, 0.0
     for _ in range(TURNS):
-        took += ask(client, codes)
-        kafka_took += ask(kafka, set()) if kafka else 0
-    c.check("they are served", codes == {NONE}, otherwise=f"codes {codes}")
+        took += request(client, codes)
+        kafka_took += request(kafka, set()) if kafka else 0
+    c.check("all requests succeed", codes == {NONE}, otherwise=f"codes {codes}")
     if not kafka:
-        c.note(f"{took:.1f} s, with no Kafka beside it")
+        c.note(f"{took:.1f} s, not compared with Kafka")
         return
-    figures = f"{took:.1f} s, Kafka {kafka_took:.1f} s"
-    c.check("they take twice Kafka's time at most", took <= FACTOR * kafka_took, figures, timing=True)
+    measurements = f"{took:.1f} s, Kafka {kafka_took:.1f} s"
+    c.check("the requests take at most twice as long as on Kafka", took <= FACTOR * kafka_took, measurements, timing=True)
 
 
 VARIANTS = {"": producer_ids}

@@ -1,4 +1,4 @@
-"""10 000 producers in each of 200 partitions: what does their state take, and a start?"""
+"""Checks memory and startup time with 10,000 producers in each of 200 partitions."""
 
 import os
 
@@ -16,29 +16,29 @@ def producers(c):
         for producer in range(PRODUCERS):
             data = batch([record(b"hello")], producer_id=producer, epoch=0, sequence=0)
             client.send(*PRODUCE, produce("t", [(partition, data) for partition in range(PARTITIONS)]))
-            answer = client.receive()
+            response = client.receive()
             if producer % 100 == 0:
-                codes |= codes_of(answer)
-        c.check("all producers are taken", codes == {NONE}, otherwise=f"codes {codes}")
+                codes |= codes_of(response)
+        c.check("all producers are accepted", codes == {NONE}, otherwise=f"codes {codes}")
         large = batch([record(os.urandom(100_000))])
         for number in range(1000):
             client.produce("t", [(3 * number % PARTITIONS, large), ((3 * number + 1) % PARTITIONS, large)])
-        others.judge()
+        others.evaluate()
     c.note(f"RSS {broker.memory():.0f} MiB")
     broker.kill()
     broker = c.again(broker)
     c.note(f"after the start RSS {broker.memory():.0f} MiB")
     data = batch([record(b"hello")], producer_id=PRODUCERS - 1, epoch=0, sequence=0)
-    answer = c.client(broker).ask(*PRODUCE, produce("t", [(0, data)]))["Responses"][0]["PartitionResponses"][0]
+    response = c.client(broker).request(*PRODUCE, produce("t", [(0, data)]))["Responses"][0]["PartitionResponses"][0]
     c.check(
-        "the last producer's batch is known for a duplicate",
-        answer["ErrorCode"] == NONE and answer["BaseOffset"] == PRODUCERS - 1,
-        otherwise=f"error {answer['ErrorCode']}, offset {answer['BaseOffset']}",
+        "a retry of the last producer's batch is detected as a duplicate",
+        response["ErrorCode"] == NONE and response["BaseOffset"] == PRODUCERS - 1,
+        otherwise=f"error {response['ErrorCode']}, offset {response['BaseOffset']}",
     )
 
 
-def codes_of(answer):
-    return {part["ErrorCode"] for part in read(*PRODUCE, answer)["Responses"][0]["PartitionResponses"]}
+def codes_of(response):
+    return {part["ErrorCode"] for part in read(*PRODUCE, response)["Responses"][0]["PartitionResponses"]}
 
 
 VARIANTS = {"": producers}

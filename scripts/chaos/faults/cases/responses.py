@@ -1,9 +1,9 @@
-"""Clients that ask and do not read: what do their answers take? When they read at last, each gets what it asked for.
+"""Clients send requests but delay reading the responses. Memory must stay within the limit, and responses intact.
 
-fetch     2 000 lagging consumers with four fetches each
-metadata  10 clients that name a topic 500 000 times in a Metadata request
-names     10 clients that name 300 000 topics in one, none of which is there
-configs   60 clients that ask for all configs of 2 500 topics
+fetch     2,000 lagging consumers with four fetches each
+metadata  10 clients that list one topic 500,000 times in a Metadata request
+names     10 clients that list 300,000 unknown topics in a Metadata request
+configs   60 clients that request all configs of 2,500 topics
 """
 
 import os
@@ -16,14 +16,14 @@ from wire import FETCH, batch, fetch, record, text
 READERS = 20
 
 
-def read_at_last(c, clients, answers):
-    """All read at once. A broker may have closed the connection of one that did not read."""
+def read_pending(c, clients, responses):
+    """Reads on all clients concurrently. The broker may have closed connections that stopped reading."""
     done, closed = [], []
 
     def drain(client):
         client.socket.settimeout(60)
         try:
-            for _ in range(answers):
+            for _ in range(responses):
                 client.receive()
             done.append(client)
         except (EOFError, ConnectionError):
@@ -37,7 +37,7 @@ def read_at_last(c, clients, answers):
     for thread in threads:
         thread.join(90)
     c.check(
-        "who reads at last gets all, or is closed",
+        "each client receives all responses or is disconnected",
         len(done) + len(closed) == len(clients),
         f"{len(done)} of {len(clients)} got all, {len(closed)} were closed",
     )
@@ -51,7 +51,7 @@ def fetches(c):
     for number in range(160):
         client.produce("t", [(number % 8, data)])
     time.sleep(2)
-    # What they ask for is not in memory any more after a start.
+    # After a restart, the requested records are no longer cached.
     broker.kill()
     broker = c.again(broker)
     with c.others(broker) as others:
@@ -62,11 +62,11 @@ def fetches(c):
                 client.send(*FETCH, fetch("t", [(number % 8, 0)], partition_max_bytes=50 << 20))
             clients.append(client)
         time.sleep(8)
-        others.judge()
-        c.note(f"RSS {broker.memory():.0f} MiB beside 2000 clients that do not read")
+        others.evaluate()
+        c.note(f"RSS {broker.memory():.0f} MiB with 2000 clients that do not read")
         for client in clients[READERS:]:
             client.close()
-        read_at_last(c, clients[:READERS], 4)
+        read_pending(c, clients[:READERS], 4)
 
 
 def metadata(c):
@@ -88,7 +88,7 @@ def configs(c):
     broker = c.start()
     topics = [f"t{number}" for number in range(2500)]
     new = [{"Name": topic, "NumPartitions": 1, "ReplicationFactor": 1} for topic in topics]
-    c.client(broker).ask("CreateTopics", 7, {"Topics": new, "timeoutMs": 30000})
+    c.client(broker).request("CreateTopics", 7, {"Topics": new, "timeoutMs": 30000})
     asked = [{"ResourceType": 2, "ResourceName": topic, "ConfigurationKeys": None} for topic in topics]
     body = {"Resources": asked, "IncludeSynonyms": True, "IncludeDocumentation": True}
     ask_and_wait(c, broker, 60, "DescribeConfigs", 4, body)
@@ -100,9 +100,9 @@ def ask_and_wait(c, broker, count, api, version, body):
         for client in clients:
             client.send(api, version, body)
         time.sleep(8)
-        others.judge()
-        c.note(f"RSS {broker.memory():.0f} MiB beside {count} clients that do not read")
-        read_at_last(c, clients, 1)
+        others.evaluate()
+        c.note(f"RSS {broker.memory():.0f} MiB with {count} clients that do not read")
+        read_pending(c, clients, 1)
 
 
 VARIANTS = {"fetch": fetches, "metadata": metadata, "names": names, "configs": configs}

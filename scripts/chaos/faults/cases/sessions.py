@@ -1,4 +1,4 @@
-"""60 clients open a fetch session of 100 000 partitions that do not exist, and go."""
+"""60 clients each open a fetch session with 100,000 unknown partitions, then disconnect."""
 
 import struct
 import time
@@ -20,11 +20,11 @@ def sessions(c):
         for _ in range(CLIENTS):
             client = c.client(broker)
             client.send("Fetch", 7, body)
-            # After the correlation id and the throttle time.
+            # The error code follows the correlation id and the throttle time.
             codes.add(struct.unpack(">h", client.receive()[8:10])[0])
             client.close()
         c.note(f"{CLIENTS} requests of {len(body) / 1e6:.1f} MB, codes {codes}")
-        others.judge()
+        others.evaluate()
     time.sleep(3)
     c.note(f"RSS {broker.memory():.0f} MiB")
 

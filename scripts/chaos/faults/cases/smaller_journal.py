@@ -1,7 +1,7 @@
-"""Batches of 10 MB are acknowledged, kill -9, and the next start has less journal for each core.
+"""After acknowledging 10 MB batches, the broker is killed and restarted with less journal space per core.
 
 flag   --journal 64MiB instead of 512MiB
-cores  two cores over the journal that one had
+cores  two cores share the journal space that one core had
 """
 
 import os
@@ -20,18 +20,18 @@ def shrink(before, after):
         client.create("t", 4, {"max.message.bytes": "12000000"})
         data = batch([record(os.urandom(SIZE))])
         codes = [code for partition in range(4) for code in client.produce("t", [(partition, data)])]
-        c.check("a batch of 10 MB is taken", set(codes) == {NONE}, otherwise=f"codes {codes}")
+        c.check("a batch of 10 MB is accepted", set(codes) == {NONE}, otherwise=f"codes {codes}")
         time.sleep(0.3)
         broker.kill()
-        for life in (after, after, before):
-            broker = c.again(broker, **life)
+        for incarnation in (after, after, before):
+            broker = c.again(broker, **incarnation)
             client = c.client(broker)
             parts = [client.fetch("t", [(p, 0)], partition_max_bytes=SIZE)[0] for p in range(4)]
-            whole = [part["HighWatermark"] == 1 and (part["Records"] or b"")[12:] == data[12:] for part in parts]
+            intact = [part["HighWatermark"] == 1 and (part["Records"] or b"")[12:] == data[12:] for part in parts]
             c.check(
                 "each acknowledged batch is read back",
-                all(whole),
-                otherwise=f"whole {whole}, errors {[p['ErrorCode'] for p in parts]}",
+                all(intact),
+                otherwise=f"intact {intact}, errors {[p['ErrorCode'] for p in parts]}",
             )
             broker.kill()
 
@@ -40,7 +40,7 @@ def shrink(before, after):
 
 def cores(c):
     if "," not in CORES:
-        raise Skipped("there is one core only")
+        raise Skipped("needs at least two cores")
     shrink(dict(journal=256, cores=CORES.split(",")[0]), dict(journal=128, cores=CORES))(c)
 
 

@@ -1,4 +1,4 @@
-"""A million committed offsets, 1 000 groups of 1 000 partitions on one coordinator: what does a new topic cost others?"""
+"""Topic creation must not delay other clients when one coordinator holds 1,000 groups with 1,000 offsets each."""
 
 import time
 
@@ -16,7 +16,7 @@ def topics_changed(c):
     codes = set()
     for number in range(GROUPS):
         client.send("OffsetCommit", 2, commits(f"g{number}", 1))
-        codes.add(client.answer("OffsetCommit", 2)["Topics"][0]["Partitions"][0]["ErrorCode"])
+        codes.add(client.response("OffsetCommit", 2)["Topics"][0]["Partitions"][0]["ErrorCode"])
     c.check("a million offsets are committed", codes == {NONE}, otherwise=f"codes {codes}")
     with c.others(broker, group=False) as others:
         time.sleep(2)
@@ -30,7 +30,7 @@ def topics_changed(c):
             time.sleep(0.3)
         c.note(f"produce at worst {before:.0f} ms without new topics")
         c.check(
-            "a produce of others takes 20 ms at worst, or what this disk makes it take anyway",
+            "other clients' produce latency stays within 20 ms or this disk's baseline",
             max(stalls) <= max(LIMIT_MS, before),
             f"at worst by new topic: {' '.join(f'{stall:.0f}' for stall in stalls)} ms",
             timing=True,

@@ -1,6 +1,6 @@
-"""300 000 transactional ids, each of one producer that is gone: what do their coordinators keep?
+"""Registers 300,000 transactional ids and abandons them.
 
-Kafka keeps them for seven days, in memory. Here they stay within --memory, or are refused.
+Kafka keeps such ids in memory for seven days. Corelog must stay within --memory, and may reject new ids to do so.
 """
 
 import collections
@@ -15,9 +15,9 @@ IDS, CONNECTIONS, PIPELINED = 300_000, 16, 64
 def transactional_ids(c):
     broker = c.start(memory=128)
     client = c.client(broker)
-    client.ask("FindCoordinator", 1, {"Key": "x", "KeyType": 1})
+    client.request("FindCoordinator", 1, {"Key": "x", "KeyType": 1})
     until = time.monotonic() + 15
-    while client.ask("InitProducerId", 0, asking("x"))["ErrorCode"] != NONE:
+    while client.request("InitProducerId", 0, asking("x"))["ErrorCode"] != NONE:
         assert time.monotonic() < until, "there is no transaction coordinator"
         time.sleep(0.05)
     codes = collections.Counter()
@@ -28,7 +28,7 @@ def transactional_ids(c):
             for number in range(start, start + PIPELINED):
                 mine.send("InitProducerId", 0, asking(f"application-{number}"))
             for _ in range(PIPELINED):
-                codes[mine.answer("InitProducerId", 0)["ErrorCode"]] += 1
+                codes[mine.response("InitProducerId", 0)["ErrorCode"]] += 1
 
     with c.others(broker) as others:
         began = time.monotonic()
@@ -38,8 +38,8 @@ def transactional_ids(c):
         for thread in threads:
             thread.join()
         c.note(f"{sum(codes.values())} ids in {time.monotonic() - began:.0f} s, by code {dict(codes)}")
-        c.check("each is taken, or refused with its code", sum(codes.values()) >= IDS)
-        others.judge()
+        c.check("each id is accepted or rejected with an error code", sum(codes.values()) >= IDS)
+        others.evaluate()
     c.note(f"RSS {broker.memory():.0f} MiB")
     broker.kill()
     c.again(broker)

@@ -1,9 +1,9 @@
-"""Work whose memory no request announces.
+"""Small requests that need much more memory than their size suggests.
 
-runs     250 readers ask for one byte of a batch of a MB that is on the disk
-batches  60 readers ask for a MiB of a batch of 10 MB
-search   40 clients search by time in a batch of zstd whose window is 16 MiB
-headers  a batch of 8 kB is compacted whose record has millions of headers
+ranges   250 consumers fetch one byte of a 1 MB batch on disk
+batches  60 consumers fetch 1 MiB of a 10 MB batch
+search   40 clients search by timestamp in a zstd batch with a 16 MiB window
+headers  compaction processes an 8 kB batch whose record has millions of headers
 """
 
 import gzip
@@ -18,19 +18,19 @@ def plain(size):
 
 
 def wide():
-    """A record of zeros as a frame of zstd (RFC 8878): its beginning as a raw block, the rest as blocks of one repeated byte."""
+    """Encodes a record of zeros as a zstd frame (RFC 8878): one raw block, followed by RLE blocks."""
     block = lambda kind, size, content, is_last=0: (size << 3 | kind << 1 | is_last).to_bytes(3, "little") + content
     head = record(bytes(16 << 20))[:-(16 << 20)]
     blocks = block(0, len(head), head) + block(1, 128 << 10, b"\0") * 128 + block(0, 0, b"", is_last=1)
     return batch(b"\x28\xb5\x2f\xfd\0" + bytes([(24 - 10) << 3]) + blocks, count=1, attributes=4)
 
 
-def crowd(c, data, count, api, version, body):
-    """So many clients ask the same at once, of a broker that has the batch on its disk alone."""
+def concurrent_requests(c, data, count, api, version, body):
+    """Sends the same request from many clients at once, for a batch that is on disk and not cached."""
     broker = c.start(memory=128)
     client = c.client(broker)
     client.create("t", 1, {"max.message.bytes": "20000000"})
-    c.check("the batch is taken", client.produce("t", [(0, data)]) == [NONE])
+    c.check("the batch is accepted", client.produce("t", [(0, data)]) == [NONE])
     broker.stop()
     broker = c.again(broker)
     clients = [c.client(broker) for _ in range(count)]
@@ -43,7 +43,7 @@ def crowd(c, data, count, api, version, body):
 
 def search(c):
     topic = {"Name": "t", "Partitions": [{"PartitionIndex": 0, "Timestamp": 5}]}
-    crowd(c, wide(), 40, "ListOffsets", 2, {"ReplicaId": -1, "Topics": [topic]})
+    concurrent_requests(c, wide(), 40, "ListOffsets", 2, {"ReplicaId": -1, "Topics": [topic]})
 
 
 def headers(c):
@@ -54,15 +54,15 @@ def headers(c):
     fields = b"\0\0\0\2k\2v" + zigzag(3_900_000) + bytes(2 * 3_900_000)
     many = batch(gzip.compress(zigzag(len(fields)) + fields), count=1, attributes=1)
     large = batch([record(os.urandom(600_000), key=b"other")])
-    c.check("the batches are taken", all(client.produce("t", [(0, data)]) == [NONE] for data in [many, large, large, large]))
+    c.check("the batches are accepted", all(client.produce("t", [(0, data)]) == [NONE] for data in [many, large, large, large]))
     time.sleep(5)
     first = client.fetch("t", [(0, 1)])[0]["Records"][:8]
     c.check("the log is compacted", int.from_bytes(first, "big") == 2)
 
 
 VARIANTS = {
-    "runs": lambda c: crowd(c, plain(1_000_000), 250, *FETCH, fetch("t", [(0, 0)], 0, 1, 1, 1)),
-    "batches": lambda c: crowd(c, plain(10_000_000), 60, *FETCH, fetch("t", [(0, 0)])),
+    "ranges": lambda c: concurrent_requests(c, plain(1_000_000), 250, *FETCH, fetch("t", [(0, 0)], 0, 1, 1, 1)),
+    "batches": lambda c: concurrent_requests(c, plain(10_000_000), 60, *FETCH, fetch("t", [(0, 0)])),
     "search": search,
     "headers": headers,
 }

@@ -1,4 +1,4 @@
-// Groups of both protocols and transactions through franz-go. Prints "pass NAME" or "FAIL NAME: WHY" for each check,
+// Groups of both protocols and transactions through franz-go. Prints "pass NAME" or "FAIL NAME: REASON" for each check,
 // and "end" last.
 package main
 
@@ -24,7 +24,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
-const patience = time.Minute
+const timeout = time.Minute
 
 var (
 	bootstrap, run = os.Args[1], os.Args[2]
@@ -32,7 +32,7 @@ var (
 	bg             = context.Background()
 )
 
-// failed is what a check that does not hold panics with.
+// failed is the panic value of a failed check.
 type failed string
 
 func main() {
@@ -53,12 +53,12 @@ func main() {
 		body()
 	}
 	for _, protocol := range []string{"classic", "consumer"} {
-		check("group "+protocol+": shared out, taken over, resumed", func() { group(protocol) })
+		check("group "+protocol+": assignment, rebalance, resume", func() { group(protocol) })
 	}
 	check("transactions: commit, abort, read_committed", commitAndAbort)
-	check("transactions: a fenced producer leaves nothing", fencing)
+	check("transactions: records of a fenced producer are aborted", fencing)
 	for _, protocol := range []string{"classic", "consumer"} {
-		check("transactions: offsets with the records, group "+protocol, func() { offsetsInTransaction(protocol) })
+		check("transactions: atomic offset commit, group "+protocol, func() { offsetsInTransaction(protocol) })
 	}
 	fmt.Println("end")
 }
@@ -79,7 +79,7 @@ func join(group, protocol, topic string) *member {
 	set := func(owned bool) func(context.Context, *kgo.Client, map[string][]int32) {
 		return func(_ context.Context, cl *kgo.Client, topics map[string][]int32) {
 			if !owned && cl != nil {
-				check(cl.CommitUncommittedOffsets(bg)) // so that nothing is read again
+				check(cl.CommitUncommittedOffsets(bg)) // avoids redelivery
 			}
 			m.mu.Lock()
 			defer m.mu.Unlock()
@@ -134,11 +134,11 @@ func group(protocol string) {
 	topic, name := create("group-"+protocol, 6), "go-"+protocol+"-"+run
 	produce(topic, 6, 0, 600)
 	members := []*member{join(name, protocol, topic), join(name, protocol, topic), join(name, protocol, topic)}
-	until("three share six partitions", func() bool { return isSharedOut(6, members) })
+	until("three share six partitions", func() bool { return isBalanced(6, members) })
 	left := members[2]
 	members = members[:2]
 	left.leave()
-	until("two take over", func() bool { return isSharedOut(6, members) })
+	until("two take over", func() bool { return isBalanced(6, members) })
 	produce(topic, 6, 600, 1200)
 	read := func() []int {
 		all := left.values()
@@ -148,7 +148,7 @@ func group(protocol string) {
 		slices.Sort(all)
 		return all
 	}
-	until("all is read", func() bool { return len(read()) >= 1200 })
+	until("all records are read", func() bool { return len(read()) >= 1200 })
 	same("each record once", read(), numbers(0, 1200))
 	for _, m := range members {
 		check(m.client.CommitUncommittedOffsets(bg))
@@ -163,15 +163,15 @@ func group(protocol string) {
 	}
 	produce(topic, 6, 1200, 1260)
 	next := join(name, protocol, topic)
-	until("the rest is read", func() bool { return len(next.values()) >= 60 })
+	until("the remaining records are read", func() bool { return len(next.values()) >= 60 })
 	rest := next.values()
 	slices.Sort(rest)
-	same("only the rest", rest, numbers(1200, 1260))
+	same("only the remaining records", rest, numbers(1200, 1260))
 	next.leave()
 	must(admin.DeleteGroup(bg, name))
 }
 
-func isSharedOut(partitions int, members []*member) bool {
+func isBalanced(partitions int, members []*member) bool {
 	most := (partitions + len(members) - 1) / len(members)
 	var owned []int
 	for _, m := range members {
@@ -234,9 +234,9 @@ func fencing() {
 	send(second, topic, 1, 10, 20)
 	err := first.EndTransaction(bg, kgo.TryCommit)
 	fenced := errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch)
-	same(fmt.Sprint("the first is fenced: ", err), fenced, true)
+	same(fmt.Sprint("the first producer is fenced: ", err), fenced, true)
 	check(second.EndTransaction(bg, kgo.TryCommit))
-	same("only the second's", readAll(topic, 0, kgo.ReadCommitted()), numbers(10, 20))
+	same("only the second producer's records", readAll(topic, 0, kgo.ReadCommitted()), numbers(10, 20))
 	first.Close()
 	second.Close()
 }
@@ -258,7 +258,7 @@ func offsetsInTransaction(protocol string) {
 	defer session.Close()
 	// Every second transaction is aborted: its input is read again.
 	ended := 0
-	until("the copy is whole", func() bool {
+	until("the copy is complete", func() bool {
 		ctx, cancel := context.WithTimeout(bg, time.Second)
 		defer cancel()
 		fetches := session.PollRecords(ctx, 37)
@@ -276,7 +276,7 @@ func offsetsInTransaction(protocol string) {
 	same("output", readAll(to, 0, kgo.ReadCommitted()), numbers(0, 300))
 }
 
-// readAll is what the partition holds up to its end for that isolation.
+// readAll reads the partition to its end at the given isolation level.
 func readAll(topic string, partition int32, isolation kgo.IsolationLevel) []int {
 	list := admin.ListEndOffsets
 	if isolation == kgo.ReadCommitted() {
@@ -288,7 +288,7 @@ func readAll(topic string, partition int32, isolation kgo.IsolationLevel) []int 
 	defer reader.Close()
 	var read []int
 	next := int64(0)
-	until("the end", func() bool {
+	until("the log end is reached", func() bool {
 		if next >= end.Offset {
 			return true
 		}
@@ -314,8 +314,8 @@ func client(options ...kgo.Opt) *kgo.Client {
 func create(name string, partitions int32) string {
 	topic := name + "-go-" + run
 	must(admin.CreateTopic(bg, partitions, 1, nil, topic))
-	// a broker may answer a little earlier than it leads
-	until("there are leaders", func() bool {
+	// CreateTopics may return before the partitions have leaders.
+	until("all partitions have leaders", func() bool {
 		offsets, err := admin.ListEndOffsets(bg, topic)
 		return err == nil && offsets.Error() == nil && len(offsets[topic]) == int(partitions)
 	})
@@ -348,9 +348,9 @@ func numbers(from, to int) []int {
 }
 
 func until(what string, done func() bool) {
-	for end := time.Now().Add(patience); !done(); time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(timeout); !done(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
-			panic(failed("not so: " + what))
+			panic(failed("condition not met: " + what))
 		}
 	}
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use engine::io::mailbox::Mailbox;
-use engine::io::{Class, Io};
+use engine::io::{Class, Io, LocalFuture};
 use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::node::{Core, Message};
 use futures_lite::future;
@@ -91,7 +91,7 @@ pub async fn run_started(
         match core.io().core() {
             // A broker's metadata core has no connections.
             metadata if metadata >= config.node.serving_cores() => wait_for(&core, &config.shared.stopped).await,
-            first_or_other => serve(first_or_other == 0, core.clone(), config.clone(), ready).await?,
+            first_or_other => serve(first_or_other == 0, core.clone(), config.clone(), Box::new(ready)).await?,
         }
         Ok(())
     };
@@ -100,11 +100,23 @@ pub async fn run_started(
 }
 
 /// Serves connections on this core until the node has stopped.
-async fn serve(
+fn serve(
     first: bool,
     core: Core,
     config: Arc<BrokerConfig>,
-    ready: impl FnOnce(&str, &[SocketAddr]),
+    ready: OnReady<'_>,
+) -> LocalFuture<'_, Result<(), Failure>> {
+    Box::pin(serve_until_stopped(first, core, config, ready))
+}
+
+/// Called with the cluster id and the listeners' addresses once the broker accepts connections.
+type OnReady<'a> = Box<dyn FnOnce(&str, &[SocketAddr]) + 'a>;
+
+async fn serve_until_stopped(
+    first: bool,
+    core: Core,
+    config: Arc<BrokerConfig>,
+    ready: OnReady<'_>,
 ) -> Result<(), Failure> {
     let shared = &config.shared;
     let broker = Broker::new(core, config.clone());

@@ -14,6 +14,7 @@ pub mod mailbox;
 mod pace;
 mod rate_limiter;
 mod ring;
+#[cfg(feature = "sim")]
 pub mod sim;
 mod tls;
 pub mod uring;
@@ -22,6 +23,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,12 @@ use buffer::{BLOCK, Buffer};
 
 pub use pace::{BYTES_COPIED_PER_COST, BYTES_PER_COST, MeasuredPace, Pace, Ration, TURN};
 pub(crate) use rate_limiter::RateLimiter;
+
+/// A boxed future that stays on the core that created it.
+///
+/// The body of an `async fn` is compiled in every crate that polls it, together with everything that it awaits or
+/// spawns. Entry points to large parts of the broker return this type instead, so that those parts are compiled once.
+pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// Milliseconds since 1970 in whole seconds, rounded up; at least 1.
 pub(crate) fn seconds(wall_clock_ms: i64) -> u32 {
@@ -126,6 +134,7 @@ pub struct Io(Backend, Arc<CoreStats>);
 #[derive(Clone)]
 enum Backend {
     Uring(uring::UringIo),
+    #[cfg(feature = "sim")]
     Sim(sim::SimIo),
 }
 
@@ -134,6 +143,7 @@ macro_rules! backend {
     ($self:ident, $enum:ident, $io:ident => $call:expr) => {
         match &$self.0 {
             $enum::Uring($io) => $call,
+            #[cfg(feature = "sim")]
             $enum::Sim($io) => $call,
         }
     };
@@ -145,6 +155,7 @@ impl From<uring::UringIo> for Io {
     }
 }
 
+#[cfg(feature = "sim")]
 impl From<sim::SimIo> for Io {
     fn from(io: sim::SimIo) -> Io {
         Io(Backend::Sim(io), Arc::default())
@@ -199,6 +210,8 @@ impl Io {
 
     /// Runs `future` on this core, detached, in its class.
     pub fn spawn(&self, class: Class, future: impl Future<Output = ()> + 'static) {
+        // Boxing lets all tasks share one instance of the executor's generic task code.
+        let future: LocalFuture<'static, ()> = Box::pin(future);
         backend!(self, Backend, io => io.spawn(class, future))
     }
 
@@ -209,8 +222,10 @@ impl Io {
 
     /// Tells the simulation what this task does in its turn; see [`Pace`].
     fn note_work(&self, cost: usize) {
-        if let Backend::Sim(io) = &self.0 {
-            io.note_work(cost);
+        match &self.0 {
+            Backend::Uring(_) => _ = cost,
+            #[cfg(feature = "sim")]
+            Backend::Sim(io) => io.note_work(cost),
         }
     }
 
@@ -224,6 +239,7 @@ impl Io {
     pub async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let open = async || match &self.0 {
             Backend::Uring(io) => io.open(path, mode).await.map(FileBackend::Uring),
+            #[cfg(feature = "sim")]
             Backend::Sim(io) => io.open(path, mode).await.map(FileBackend::Sim),
         };
         uninterrupted(open).await.map(File)
@@ -270,6 +286,7 @@ impl Io {
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         Ok(Listener(match &self.0 {
             Backend::Uring(io) => ListenerBackend::Uring(io.listen(address).await?),
+            #[cfg(feature = "sim")]
             Backend::Sim(io) => ListenerBackend::Sim(io.listen(address).await?),
         }))
     }
@@ -278,6 +295,7 @@ impl Io {
     pub async fn connect(&self, address: SocketAddr) -> io::Result<Stream> {
         Ok(Stream::plain(match &self.0 {
             Backend::Uring(io) => StreamBackend::Uring(io.connect(address).await?),
+            #[cfg(feature = "sim")]
             Backend::Sim(io) => StreamBackend::Sim(io.connect(address).await?),
         }))
     }
@@ -290,6 +308,7 @@ impl Io {
         match (address.parse(), &self.0) {
             (Ok(address), _) => Ok(vec![address]),
             (Err(_), Backend::Uring(_)) => uring::resolve(self, address).await,
+            #[cfg(feature = "sim")]
             (Err(_), Backend::Sim(_)) => Err(io::ErrorKind::NotFound.into()),
         }
     }
@@ -301,7 +320,9 @@ impl Io {
     pub fn adopt(&self, stream: DetachedStream) -> Stream {
         let socket = Socket(match (&self.0, stream.0) {
             (Backend::Uring(io), DetachedBackend::Uring(stream)) => StreamBackend::Uring(io.adopt(stream)),
+            #[cfg(feature = "sim")]
             (Backend::Sim(io), DetachedBackend::Sim(stream)) => StreamBackend::Sim(io.adopt(stream)),
+            #[cfg(feature = "sim")]
             _ => unreachable!("a stream is adopted by the backend that made it"),
         });
         Stream { socket, tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))) }
@@ -314,6 +335,7 @@ impl Io {
     pub async fn beside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match &self.0 {
             Backend::Uring(_) => uring::beside(self, work).await,
+            #[cfg(feature = "sim")]
             Backend::Sim(_) => Ok(work()),
         }
     }
@@ -331,6 +353,7 @@ pub struct File(FileBackend);
 #[derive(Clone)]
 enum FileBackend {
     Uring(uring::UringFile),
+    #[cfg(feature = "sim")]
     Sim(sim::SimFile),
 }
 
@@ -525,6 +548,7 @@ pub struct Listener(ListenerBackend);
 
 enum ListenerBackend {
     Uring(uring::UringListener),
+    #[cfg(feature = "sim")]
     Sim(sim::SimListener),
 }
 
@@ -536,6 +560,7 @@ impl Listener {
                 let (stream, peer) = listener.accept().await?;
                 Ok((Stream::plain(StreamBackend::Uring(stream)), peer))
             }
+            #[cfg(feature = "sim")]
             ListenerBackend::Sim(listener) => {
                 let (stream, peer) = listener.accept().await?;
                 Ok((Stream::plain(StreamBackend::Sim(stream)), peer))
@@ -563,6 +588,7 @@ struct Socket(StreamBackend);
 #[derive(Clone)]
 enum StreamBackend {
     Uring(uring::UringStream),
+    #[cfg(feature = "sim")]
     Sim(sim::SimStream),
 }
 
@@ -571,6 +597,7 @@ pub struct DetachedStream(DetachedBackend, Option<Box<(rustls::Connection, Bytes
 
 enum DetachedBackend {
     Uring(uring::DetachedUringStream),
+    #[cfg(feature = "sim")]
     Sim(sim::DetachedSimStream),
 }
 
@@ -673,6 +700,7 @@ impl Stream {
     pub fn detach(self) -> Option<DetachedStream> {
         let socket = match self.socket.0 {
             StreamBackend::Uring(stream) => DetachedBackend::Uring(stream.detach()?),
+            #[cfg(feature = "sim")]
             StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
         };
         let session = self.tls.map(|tls| Rc::into_inner(tls).expect("who has the session has the socket"));
@@ -700,6 +728,7 @@ impl Socket {
     fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
         match &self.0 {
             StreamBackend::Uring(stream) => stream.write_at_once(slices),
+            #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => 0,
         }
     }
@@ -708,6 +737,7 @@ impl Socket {
     async fn yield_now(&self) {
         match &self.0 {
             StreamBackend::Uring(_) => uring::yield_now().await,
+            #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => unreachable!("it takes nothing at once"),
         }
     }

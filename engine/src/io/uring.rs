@@ -230,7 +230,7 @@ impl UringIo {
     }
 
     /// See [`super::Io::spawn`].
-    pub(crate) fn spawn(&self, class: Class, future: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, class: Class, future: super::LocalFuture<'static, ()>) {
         self.0.spawn(class, future);
     }
 

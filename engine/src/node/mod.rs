@@ -35,7 +35,7 @@ use crate::accounts::{Accounts, most_partitions, most_setting_bytes};
 use crate::controller::Bounds;
 use crate::io::local::Bell;
 use crate::io::mailbox::{Mailbox, mailboxes};
-use crate::io::{Class, Io};
+use crate::io::{Class, Io, LocalFuture};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES};
 use crate::log::journal::DiskFailure;
 use crate::log::journal::reserve::bytes_of_start;
@@ -149,7 +149,15 @@ pub fn node_mailboxes(config: &NodeConfig) -> Vec<Mailbox<Message>> {
 }
 
 /// Starts this core's part of a broker; returns on every core when the broker is ready on all of them.
-pub async fn start(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) -> Result<Core, StartError> {
+pub fn start(
+    io: Io,
+    mailbox: Mailbox<Message>,
+    config: Arc<NodeConfig>,
+) -> LocalFuture<'static, Result<Core, StartError>> {
+    Box::pin(start_core(io, mailbox, config))
+}
+
+async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) -> Result<Core, StartError> {
     let state = CoreState {
         io: io.clone(),
         mailbox,

@@ -487,8 +487,8 @@ impl SimIo {
     }
 
     /// See [`Io::spawn`].
-    pub(crate) fn spawn(&self, _class: Class, future: impl Future<Output = ()> + 'static) {
-        self.sim.spawn(self.node, self.incarnation, false, Box::pin(future));
+    pub(crate) fn spawn(&self, _class: Class, future: super::LocalFuture<'static, ()>) {
+        self.sim.spawn(self.node, self.incarnation, false, future);
     }
 
     /// Counts what the task that runs does before it lets others run.

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use super::assignor::{Assignor, Subscriber, Subscribers};
 use super::config::GroupConfig;
+use super::records::assignment;
 use super::{Client, Turn};
 use crate::coordinator::Topics;
 use crate::protocol::messages::consumer_group_describe::{
@@ -29,7 +30,7 @@ use crate::protocol::messages::consumer_group_heartbeat::{
 };
 use crate::protocol::{ErrorCode, Uuid};
 use expressions::{Expression, LookedUp, check_regex};
-use records::{Change, assignment};
+use records::{Change, ConsumerChange};
 
 pub use super::assignor::Assignment;
 
@@ -619,7 +620,7 @@ impl ConsumerGroup {
     /// The records that end a group without members.
     pub(crate) fn end(&mut self, turn: &mut Turn<'_, '_>) {
         for regex in self.expressions.keys().cloned().collect::<Vec<_>>() {
-            self.change(turn, Change::RegexEnd(regex));
+            self.change(turn, Change::Specific(ConsumerChange::RegexEnd(regex)));
         }
         for id in self.targets.keys().cloned().collect::<Vec<_>>() {
             self.change(turn, Change::TargetEnd(id));

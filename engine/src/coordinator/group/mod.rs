@@ -12,6 +12,7 @@ pub(crate) mod config;
 pub mod consumer;
 mod memory;
 mod offset_requests;
+mod records;
 pub mod share;
 mod snapshot;
 mod without_room;
@@ -46,7 +47,7 @@ use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
 use classic::ClassicGroup;
 use config::GroupConfig;
 use consumer::expressions::{LookUp, LookedUp, Wait, check_regex};
-use consumer::records::Change;
+use consumer::records::{Change, ConsumerChange};
 use consumer::{ConsumerGroup, Failure};
 use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
@@ -862,7 +863,10 @@ impl GroupCoordinator {
     fn replay_change(&mut self, id: String, change: Change) {
         if !matches!(self.groups.get(&id), Some(Group::Consumer(_))) {
             // A tombstone of a group that is not there any more, or is of the other kind by now, begins none.
-            if !matches!(change, Change::Group { .. } | Change::Member(..) | Change::Regex(..)) {
+            if !matches!(
+                change,
+                Change::Group { .. } | Change::Member(..) | Change::Specific(ConsumerChange::Regex(..))
+            ) {
                 return;
             }
             self.groups.insert(id.clone(), Group::Consumer(ConsumerGroup::new(&id)));
@@ -878,9 +882,12 @@ impl GroupCoordinator {
 /// Share groups, replayed.
 impl GroupCoordinator {
     fn replay_share_change(&mut self, id: String, change: share::records::Change) {
-        use share::records::Change;
+        use share::records::{Change, ShareChange};
         if !matches!(self.groups.get(&id), Some(Group::Share(_))) {
-            if !matches!(change, Change::Group { .. } | Change::Member(..) | Change::Partitions(..)) {
+            if !matches!(
+                change,
+                Change::Group { .. } | Change::Member(..) | Change::Specific(ShareChange::Partitions(..))
+            ) {
                 return;
             }
             self.groups.insert(id.clone(), Group::Share(ShareGroup::new(&id)));

@@ -26,7 +26,7 @@ use crate::protocol::messages::share_group_heartbeat::{
 };
 use crate::protocol::{ErrorCode, Uuid};
 use offsets::{Initialization, StatePartitions};
-use records::Change;
+use records::{Change, ShareChange};
 
 /// The epoch of a member that leaves.
 const LEAVES: i32 = -1;
@@ -145,7 +145,7 @@ impl ShareGroup {
         self.topics_changed = true;
         let topics = turn.context.topics;
         if let Some(left) = self.partitions.as_ref().and_then(|known| known.without_missing(topics)) {
-            self.change(turn, Change::Partitions(left));
+            self.change(turn, Change::Specific(ShareChange::Partitions(left)));
         }
     }
 }
@@ -316,7 +316,7 @@ impl ShareGroup {
             self.change(turn, Change::TargetEnd(id));
         }
         self.change(turn, Change::TargetEpochEnd);
-        self.change(turn, Change::PartitionsEnd);
+        self.change(turn, Change::Specific(ShareChange::PartitionsEnd));
         self.change(turn, Change::GroupEnd);
     }
 
@@ -418,8 +418,8 @@ impl ShareGroup {
                     member.current = Current::default();
                 }
             }
-            Change::Partitions(partitions) => self.partitions = Some(partitions),
-            Change::PartitionsEnd => self.partitions = None,
+            Change::Specific(ShareChange::Partitions(partitions)) => self.partitions = Some(partitions),
+            Change::Specific(ShareChange::PartitionsEnd) => self.partitions = None,
         }
     }
 }

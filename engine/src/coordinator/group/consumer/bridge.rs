@@ -8,12 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::reconcile::is_within;
-use super::records::{Change, assignment};
+use super::records::Change;
 use super::{
     Assignment, ClassicMetadata, ConsumerGroup, Current, Failure, Member, MemberState, Metadata, Place, Wish, fail,
     fenced_instance, millis, unknown_instance, unknown_member,
 };
 use crate::coordinator::group::classic::{self, CONSUMER, ClassicGroup, protocols_of, read_subscription};
+use crate::coordinator::group::records::assignment;
 use crate::coordinator::group::{Client, GroupReply, Turn};
 use crate::coordinator::{Ticket, Topics};
 use crate::protocol::data::ConsumerProtocolAssignment;

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::records::Change;
+use super::records::{Change, ConsumerChange};
 use super::{ConsumerGroup, Failure, Turn, fail};
 use crate::coordinator::Topics;
 use crate::coordinator::group::Visible;
@@ -188,7 +188,10 @@ impl ConsumerGroup {
         };
         let changed = self.expressions.get(regex).is_none_or(|known| known.topics != *topics);
         if changed {
-            self.change(turn, Change::Regex(regex.clone(), topics.clone(), turn.context.wall_clock_ms));
+            self.change(
+                turn,
+                Change::Specific(ConsumerChange::Regex(regex.clone(), topics.clone(), turn.context.wall_clock_ms)),
+            );
         }
         // Topics that have changed meanwhile may have been passed already.
         let is_of_now = *changes == turn.context.topics.changes();
@@ -201,7 +204,7 @@ impl ConsumerGroup {
     pub(super) fn drop_regex(&mut self, turn: &mut Turn<'_, '_>, regex: &str) {
         let is_used = self.members.values().any(|member| member.metadata.regex.as_deref() == Some(regex));
         if !is_used && self.expressions.contains_key(regex) {
-            self.change(turn, Change::RegexEnd(regex.to_owned()));
+            self.change(turn, Change::Specific(ConsumerChange::RegexEnd(regex.to_owned())));
         }
     }
 }

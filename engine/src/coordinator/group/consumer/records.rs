@@ -10,7 +10,9 @@ use bytes::Bytes;
 use super::expressions::Expression;
 use super::{Assignment, ClassicMetadata, ConsumerGroup, Current, Member, MemberState, Metadata};
 use crate::coordinator::group::Client;
-use crate::coordinator::group::snapshot::ids_after;
+use crate::coordinator::group::records::{
+    self, FITS, MEMBER_BYTES, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
+};
 use crate::coordinator::passes::Piece;
 use crate::coordinator::{Record, Step};
 use crate::protocol::data::consumer_group_current_member_assignment_value::{
@@ -28,75 +30,28 @@ use crate::protocol::data::{
     ConsumerGroupMetadataValue, ConsumerGroupRegularExpressionKey, ConsumerGroupTargetAssignmentMemberKey,
     ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue,
 };
-use crate::protocol::value::{decode_key, decode_value, encode_key, encode_value};
+use crate::protocol::value::{decode_key, decode_value, encode_key};
 use crate::protocol::{DecodeError, RecordData, Uuid};
 
-/// A change of a group. Those without content are tombstones.
+/// A state change of a consumer group, stored as one record.
+pub(crate) type Change = records::Change<Metadata, Current, ConsumerChange>;
+
+impl_change_codec! {
+    group: (ConsumerGroupMetadataKey, ConsumerGroupMetadataValue),
+    member: (ConsumerGroupMemberMetadataKey, metadata_value, metadata_of),
+    target_epoch: (ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue),
+    target: (ConsumerGroupTargetAssignmentMemberKey, ConsumerGroupTargetAssignmentMemberValue, TopicPartition),
+    current: (ConsumerGroupCurrentMemberAssignmentKey, current_value, current_of),
+    specific: ConsumerChange,
+}
+
+/// The state changes that only consumer groups have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// The group's epoch, and a hash of the topics that it reads.
-    Group {
-        /// Grows with each change of members, subscriptions or topics.
-        epoch: i32,
-        /// The hash.
-        hash: i64,
-    },
-    /// There is no such group.
-    GroupEnd,
-    /// Who a member is and what it wants.
-    Member(String, Metadata),
-    /// There is no such member.
-    MemberEnd(String),
-    /// The epoch that the targets are for.
-    TargetEpoch(i32),
-    /// There are no targets.
-    TargetEpochEnd,
-    /// What a member is to have.
-    Target(String, Assignment),
-    /// It is to have nothing.
-    TargetEnd(String),
-    /// What a member has.
-    Current(String, Current),
-    /// It has nothing.
-    CurrentEnd(String),
+pub(crate) enum ConsumerChange {
     /// The topics that a regular expression stands for, and since when, in ms since 1970.
     Regex(String, BTreeSet<String>, i64),
     /// Nobody uses the expression.
     RegexEnd(String),
-}
-
-/// About what a record of a member takes besides what can be long, in bytes.
-const MEMBER_BYTES: usize = 100;
-
-/// Only what strings of requests make too long for its length field; a request has the same field.
-pub(crate) const FITS: &str = "a group's strings came in requests";
-
-/// A record's content.
-pub(crate) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
-    Some(encode_value(value, 0).expect(FITS))
-}
-
-fn group_key(group: &str) -> Bytes {
-    encode_key(&ConsumerGroupMetadataKey { group_id: group.into() }).expect(FITS)
-}
-
-fn member_key(group: &str, member: &str) -> Bytes {
-    let key = ConsumerGroupMemberMetadataKey { group_id: group.into(), member_id: member.into() };
-    encode_key(&key).expect(FITS)
-}
-
-fn target_epoch_key(group: &str) -> Bytes {
-    encode_key(&ConsumerGroupTargetAssignmentMetadataKey { group_id: group.into() }).expect(FITS)
-}
-
-fn target_key(group: &str, member: &str) -> Bytes {
-    let key = ConsumerGroupTargetAssignmentMemberKey { group_id: group.into(), member_id: member.into() };
-    encode_key(&key).expect(FITS)
-}
-
-fn current_key(group: &str, member: &str) -> Bytes {
-    let key = ConsumerGroupCurrentMemberAssignmentKey { group_id: group.into(), member_id: member.into() };
-    encode_key(&key).expect(FITS)
 }
 
 fn regex_key(group: &str, regex: &str) -> Bytes {
@@ -104,33 +59,10 @@ fn regex_key(group: &str, regex: &str) -> Bytes {
     encode_key(&key).expect(FITS)
 }
 
-impl Change {
-    /// The record of the change.
-    pub(crate) fn record(&self, group: &str) -> Record {
+impl ConsumerChange {
+    fn record(&self, group: &str) -> Record {
         let (key, value) = match self {
-            Change::Group { epoch, hash } => {
-                (group_key(group), value(&ConsumerGroupMetadataValue { epoch: *epoch, metadata_hash: *hash }))
-            }
-            Change::GroupEnd => (group_key(group), None),
-            Change::Member(member, metadata) => (member_key(group, member), value(&metadata_value(metadata))),
-            Change::MemberEnd(member) => (member_key(group, member), None),
-            Change::TargetEpoch(assignment_epoch) => {
-                let content = ConsumerGroupTargetAssignmentMetadataValue { assignment_epoch: *assignment_epoch };
-                (target_epoch_key(group), value(&content))
-            }
-            Change::TargetEpochEnd => (target_epoch_key(group), None),
-            Change::Target(member, target) => {
-                let partitions = target.iter().map(|(topic_id, partitions)| TopicPartition {
-                    topic_id: *topic_id,
-                    partitions: partitions.iter().copied().collect(),
-                });
-                let content = ConsumerGroupTargetAssignmentMemberValue { topic_partitions: partitions.collect() };
-                (target_key(group, member), value(&content))
-            }
-            Change::TargetEnd(member) => (target_key(group, member), None),
-            Change::Current(member, current) => (current_key(group, member), value(&current_value(current))),
-            Change::CurrentEnd(member) => (current_key(group, member), None),
-            Change::Regex(regex, topics, timestamp) => {
+            ConsumerChange::Regex(regex, topics, timestamp) => {
                 let content = ConsumerGroupRegularExpressionValue {
                     topics: topics.iter().map(|topic| topic.as_str().into()).collect(),
                     version: 0,
@@ -138,100 +70,31 @@ impl Change {
                 };
                 (regex_key(group, regex), value(&content))
             }
-            Change::RegexEnd(regex) => (regex_key(group, regex), None),
+            ConsumerChange::RegexEnd(regex) => (regex_key(group, regex), None),
         };
         Record { key, value }
     }
 
-    /// The group and the change that a record of this type holds; `None` if the type is another's.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    pub(crate) fn read(
+    fn read(
         record_type: i16,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Option<(String, Change)>, DecodeError> {
-        let read = match record_type {
-            ConsumerGroupMetadataKey::RECORD_TYPE => {
-                let key: ConsumerGroupMetadataKey<'_> = decode_key(key)?;
-                let change = match value {
-                    Some(value) => {
-                        let value: ConsumerGroupMetadataValue = decode_value(value)?;
-                        Change::Group { epoch: value.epoch, hash: value.metadata_hash }
-                    }
-                    None => Change::GroupEnd,
-                };
-                (key.group_id.into_owned(), change)
+    ) -> Result<Option<(String, ConsumerChange)>, DecodeError> {
+        if record_type != ConsumerGroupRegularExpressionKey::RECORD_TYPE {
+            return Ok(None);
+        }
+        let key: ConsumerGroupRegularExpressionKey<'_> = decode_key(key)?;
+        let regex = key.regular_expression.into_owned();
+        let change = match value {
+            Some(value) => {
+                let value: ConsumerGroupRegularExpressionValue<'_> = decode_value(value)?;
+                let topics = value.topics.into_iter().map(|topic| topic.into_owned()).collect();
+                ConsumerChange::Regex(regex, topics, value.timestamp)
             }
-            ConsumerGroupMemberMetadataKey::RECORD_TYPE => {
-                let key: ConsumerGroupMemberMetadataKey<'_> = decode_key(key)?;
-                let member = key.member_id.into_owned();
-                let change = match value {
-                    Some(value) => Change::Member(member, metadata_of(&decode_value(value)?)),
-                    None => Change::MemberEnd(member),
-                };
-                (key.group_id.into_owned(), change)
-            }
-            ConsumerGroupTargetAssignmentMetadataKey::RECORD_TYPE => {
-                let key: ConsumerGroupTargetAssignmentMetadataKey<'_> = decode_key(key)?;
-                let change = match value {
-                    Some(value) => {
-                        let value: ConsumerGroupTargetAssignmentMetadataValue = decode_value(value)?;
-                        Change::TargetEpoch(value.assignment_epoch)
-                    }
-                    None => Change::TargetEpochEnd,
-                };
-                (key.group_id.into_owned(), change)
-            }
-            ConsumerGroupTargetAssignmentMemberKey::RECORD_TYPE => {
-                let key: ConsumerGroupTargetAssignmentMemberKey<'_> = decode_key(key)?;
-                let member = key.member_id.into_owned();
-                let change = match value {
-                    Some(value) => {
-                        let value: ConsumerGroupTargetAssignmentMemberValue = decode_value(value)?;
-                        let partitions = value.topic_partitions.into_iter();
-                        Change::Target(member, assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))))
-                    }
-                    None => Change::TargetEnd(member),
-                };
-                (key.group_id.into_owned(), change)
-            }
-            ConsumerGroupCurrentMemberAssignmentKey::RECORD_TYPE => {
-                let key: ConsumerGroupCurrentMemberAssignmentKey<'_> = decode_key(key)?;
-                let member = key.member_id.into_owned();
-                let change = match value {
-                    Some(value) => Change::Current(member, current_of(decode_value(value)?)),
-                    None => Change::CurrentEnd(member),
-                };
-                (key.group_id.into_owned(), change)
-            }
-            ConsumerGroupRegularExpressionKey::RECORD_TYPE => {
-                let key: ConsumerGroupRegularExpressionKey<'_> = decode_key(key)?;
-                let regex = key.regular_expression.into_owned();
-                let change = match value {
-                    Some(value) => {
-                        let value: ConsumerGroupRegularExpressionValue<'_> = decode_value(value)?;
-                        let topics = value.topics.into_iter().map(|topic| topic.into_owned()).collect();
-                        Change::Regex(regex, topics, value.timestamp)
-                    }
-                    None => Change::RegexEnd(regex),
-                };
-                (key.group_id.into_owned(), change)
-            }
-            _ => return Ok(None),
+            None => ConsumerChange::RegexEnd(regex),
         };
-        Ok(Some(read))
+        Ok(Some((key.group_id.into_owned(), change)))
     }
-}
-
-/// Partitions by topic, without empty ones.
-pub(crate) fn assignment(partitions: impl Iterator<Item = (Uuid, Vec<i32>)>) -> Assignment {
-    let mut all = Assignment::new();
-    for (topic, partitions) in partitions.filter(|(_, partitions)| !partitions.is_empty()) {
-        all.entry(topic).or_default().extend(partitions);
-    }
-    all
 }
 
 fn metadata_value(metadata: &Metadata) -> ConsumerGroupMemberMetadataValue<'_> {
@@ -344,8 +207,10 @@ impl ConsumerGroup {
             Change::TargetEnd(id) => drop(self.targets.remove(&id)),
             Change::Current(id, current) => self.hold(&id, current),
             Change::CurrentEnd(id) => self.hold(&id, Current::default()),
-            Change::Regex(regex, topics, _) => drop(self.expressions.insert(regex, Expression::new(topics))),
-            Change::RegexEnd(regex) => drop(self.expressions.remove(&regex)),
+            Change::Specific(ConsumerChange::Regex(regex, topics, _)) => {
+                drop(self.expressions.insert(regex, Expression::new(topics)))
+            }
+            Change::Specific(ConsumerChange::RegexEnd(regex)) => drop(self.expressions.remove(&regex)),
         }
     }
 
@@ -363,32 +228,16 @@ impl ConsumerGroup {
             push(piece, Change::Group { epoch: self.epoch, hash: self.hash });
             push(piece, Change::TargetEpoch(self.assignment_epoch));
             for (regex, expression) in &self.expressions {
-                push(piece, Change::Regex(regex.clone(), expression.topics.clone(), now_ms));
+                push(piece, Change::Specific(ConsumerChange::Regex(regex.clone(), expression.topics.clone(), now_ms)));
             }
         }
-        let mut last = after;
-        for id in ids_after(&self.members, &self.targets, after) {
-            if piece.is_full() {
-                return Some(last.unwrap_or_default().to_owned());
-            }
-            piece.look();
-            if let Some(member) = self.members.get(id) {
-                push(piece, Change::Member(id.to_owned(), member.metadata.clone()));
-                push(piece, Change::Current(id.to_owned(), member.current.clone()));
-            }
-            if let Some(target) = self.targets.get(id) {
-                push(piece, Change::Target(id.to_owned(), target.clone()));
-            }
-            last = Some(id);
-        }
-        None
+        let member_state = |member: &Member| (member.metadata.clone(), member.current.clone());
+        snapshot_members(&self.members, &self.targets, after, piece, member_state, push)
     }
 
     /// About what the records of its state take, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         let text = |text: &Option<String>| text.as_ref().map_or(0, String::len);
-        let assigned =
-            |assignment: &Assignment| assignment.values().map(|partitions| 20 + 4 * partitions.len()).sum::<usize>();
         let members = self.members.values().map(|member| {
             let Metadata { instance_id, rack_id, client, subscribed, regex, classic, .. } = &member.metadata;
             let protocols = classic.iter().flat_map(|classic| &classic.protocols);
@@ -399,14 +248,15 @@ impl ConsumerGroup {
                 + client.host.len()
                 + subscribed.iter().map(|topic| topic.len() + 2).sum::<usize>()
                 + protocols.map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
-                + assigned(&member.current.assigned)
-                + assigned(&member.current.revoking)
+                + assignment_bytes(&member.current.assigned)
+                + assignment_bytes(&member.current.revoking)
                 + 3 * (self.id.len() + MEMBER_BYTES)
         });
         let expressions = self.expressions.iter().map(|(regex, expression)| {
             regex.len() + expression.topics.iter().map(|topic| topic.len() + 2).sum::<usize>()
         });
-        (members.chain(expressions).chain(self.targets.values().map(assigned)).sum::<usize>() + MEMBER_BYTES) as u64
+        (members.chain(expressions).chain(self.targets.values().map(assignment_bytes)).sum::<usize>() + MEMBER_BYTES)
+            as u64
     }
 
     /// The member holds this now, and nothing else.

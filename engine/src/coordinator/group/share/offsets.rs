@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::records::Change;
+use super::records::{Change, ShareChange};
 use super::{ShareGroup, Turn};
 use crate::coordinator::Topics;
 use crate::coordinator::group::assignor::Assignment;
@@ -125,7 +125,7 @@ impl ShareGroup {
         if partitions.is_empty() {
             return None;
         }
-        self.change(turn, Change::Partitions(after));
+        self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         Some(Initialization { state_epoch: self.epoch, partitions })
     }
 
@@ -147,7 +147,7 @@ impl ShareGroup {
             }
         }
         if Some(&after) != self.partitions.as_ref() {
-            self.change(turn, Change::Partitions(after));
+            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         }
     }
 
@@ -202,7 +202,7 @@ impl ShareGroup {
             answers.push(answer);
         }
         if !partitions.is_empty() {
-            self.change(turn, Change::Partitions(after));
+            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         }
         Ok((answers, Initialization { state_epoch: self.epoch, partitions }))
     }
@@ -249,7 +249,7 @@ impl ShareGroup {
             }
         }
         if !forgotten.is_empty() {
-            self.change(turn, Change::Partitions(after));
+            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         }
         Ok((refused, Forgotten { epoch: self.epoch, partitions: forgotten }))
     }
@@ -259,7 +259,7 @@ impl ShareGroup {
         let Some(mut after) = self.partitions.clone() else { return };
         after.deleting.retain(|id, _| !topics.contains(id));
         if Some(&after) != self.partitions.as_ref() {
-            self.change(turn, Change::Partitions(after));
+            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         }
     }
 
@@ -286,7 +286,7 @@ impl ShareGroup {
         forgotten.retain(|topic, _| turn.context.topics.name(*topic).is_some());
         let after = StatePartitions { deleting, ..Default::default() };
         if after != before {
-            self.change(turn, Change::Partitions(after));
+            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
         }
         Ok(Forgotten { epoch: self.epoch, partitions: forgotten })
     }

@@ -1,0 +1,259 @@
+//! Record code that consumer groups and share groups have in common.
+//!
+//! Both group types store the same five records, under different Kafka schemas: group epoch, member metadata, target
+//! epoch, target assignment and current assignment. In [`Change`], `M` is the member metadata, `C` is the current
+//! assignment, and `S` covers the records that only one group type has.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::assignor::Assignment;
+use super::snapshot::ids_after;
+use crate::coordinator::passes::Piece;
+use crate::protocol::Uuid;
+use crate::protocol::value::encode_value;
+
+/// A change of a group. Those without content are tombstones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Change<M, C, S> {
+    /// The group's epoch, and a hash of the topics that it reads.
+    Group {
+        /// Grows with each change of members, subscriptions or topics.
+        epoch: i32,
+        /// The hash.
+        hash: i64,
+    },
+    /// There is no such group.
+    GroupEnd,
+    /// Who a member is and what it wants.
+    Member(String, M),
+    /// There is no such member.
+    MemberEnd(String),
+    /// The epoch that the targets are for.
+    TargetEpoch(i32),
+    /// There are no targets.
+    TargetEpochEnd,
+    /// What a member is to have.
+    Target(String, Assignment),
+    /// It is to have nothing.
+    TargetEnd(String),
+    /// What a member has.
+    Current(String, C),
+    /// It has nothing.
+    CurrentEnd(String),
+    /// A record or tombstone that only this group type has.
+    Specific(S),
+}
+
+/// About what a record of a member takes besides what can be long, in bytes.
+pub(super) const MEMBER_BYTES: usize = 100;
+
+/// Only what strings of requests make too long for its length field; a request has the same field.
+pub(super) const FITS: &str = "a group's strings came in requests";
+
+/// A record's content.
+pub(super) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
+    Some(encode_value(value, 0).expect(FITS))
+}
+
+/// Partitions by topic, without empty ones.
+pub(super) fn assignment(partitions: impl Iterator<Item = (Uuid, Vec<i32>)>) -> Assignment {
+    let mut all = Assignment::new();
+    for (topic, partitions) in partitions.filter(|(_, partitions)| !partitions.is_empty()) {
+        all.entry(topic).or_default().extend(partitions);
+    }
+    all
+}
+
+/// Estimates the encoded size of an assignment, in bytes.
+pub(super) fn assignment_bytes(assignment: &Assignment) -> usize {
+    assignment.values().map(|partitions| 20 + 4 * partitions.len()).sum()
+}
+
+/// Passes the snapshot records of each member to `push`, in id order, starting after the id `after`.
+///
+/// Returns the id to resume after if `piece` fills up, or `None` once all members are written.
+pub(super) fn snapshot_members<T, M, C, S>(
+    members: &BTreeMap<String, T>,
+    targets: &BTreeMap<String, Assignment>,
+    after: Option<&str>,
+    piece: &mut Piece,
+    member_state: impl Fn(&T) -> (M, C),
+    mut push: impl FnMut(&mut Piece, Change<M, C, S>),
+) -> Option<String> {
+    let mut last = after;
+    for id in ids_after(members, targets, after) {
+        if piece.is_full() {
+            return Some(last.unwrap_or_default().to_owned());
+        }
+        piece.look();
+        if let Some((metadata, current)) = members.get(id).map(&member_state) {
+            push(piece, Change::Member(id.to_owned(), metadata));
+            push(piece, Change::Current(id.to_owned(), current));
+        }
+        if let Some(target) = targets.get(id) {
+            push(piece, Change::Target(id.to_owned(), target.clone()));
+        }
+        last = Some(id);
+    }
+    None
+}
+
+/// Implements `record` and `read` on the calling module's `Change` alias, given the schemas of one group type.
+///
+/// This is a macro because the generated schema types have the same field names but no trait to access the fields.
+/// The `specific` type must have its own `record` and `read`, which handle all other record types.
+macro_rules! impl_change_codec {
+    (
+        group: ($group_key:ident, $group_value:ident),
+        member: ($member_key:ident, $encode_member:ident, $decode_member:ident),
+        target_epoch: ($target_epoch_key:ident, $target_epoch_value:ident),
+        target: ($target_key:ident, $target_value:ident, $target_topic:ident),
+        current: ($current_key:ident, $encode_current:ident, $decode_current:ident),
+        specific: $specific:ident,
+    ) => {
+        // The block keeps the imports and helper functions out of the calling module.
+        const _: () = {
+            use bytes::Bytes;
+            use $crate::coordinator::Record;
+            use $crate::coordinator::group::records::{FITS, assignment, value};
+            use $crate::protocol::value::{decode_key, decode_value, encode_key};
+            use $crate::protocol::{DecodeError, RecordData};
+
+            fn group_key(group: &str) -> Bytes {
+                encode_key(&$group_key { group_id: group.into() }).expect(FITS)
+            }
+
+            fn member_key(group: &str, member: &str) -> Bytes {
+                let key = $member_key { group_id: group.into(), member_id: member.into() };
+                encode_key(&key).expect(FITS)
+            }
+
+            fn target_epoch_key(group: &str) -> Bytes {
+                encode_key(&$target_epoch_key { group_id: group.into() }).expect(FITS)
+            }
+
+            fn target_key(group: &str, member: &str) -> Bytes {
+                let key = $target_key { group_id: group.into(), member_id: member.into() };
+                encode_key(&key).expect(FITS)
+            }
+
+            fn current_key(group: &str, member: &str) -> Bytes {
+                let key = $current_key { group_id: group.into(), member_id: member.into() };
+                encode_key(&key).expect(FITS)
+            }
+
+            impl Change {
+                /// The record of the change.
+                pub(crate) fn record(&self, group: &str) -> Record {
+                    let (key, value) = match self {
+                        Change::Group { epoch, hash } => {
+                            (group_key(group), value(&$group_value { epoch: *epoch, metadata_hash: *hash }))
+                        }
+                        Change::GroupEnd => (group_key(group), None),
+                        Change::Member(member, metadata) => {
+                            (member_key(group, member), value(&$encode_member(metadata)))
+                        }
+                        Change::MemberEnd(member) => (member_key(group, member), None),
+                        Change::TargetEpoch(assignment_epoch) => {
+                            let content = $target_epoch_value { assignment_epoch: *assignment_epoch };
+                            (target_epoch_key(group), value(&content))
+                        }
+                        Change::TargetEpochEnd => (target_epoch_key(group), None),
+                        Change::Target(member, target) => {
+                            let partitions = target.iter().map(|(topic_id, partitions)| $target_topic {
+                                topic_id: *topic_id,
+                                partitions: partitions.iter().copied().collect(),
+                            });
+                            let content = $target_value { topic_partitions: partitions.collect() };
+                            (target_key(group, member), value(&content))
+                        }
+                        Change::TargetEnd(member) => (target_key(group, member), None),
+                        Change::Current(member, current) => {
+                            (current_key(group, member), value(&$encode_current(current)))
+                        }
+                        Change::CurrentEnd(member) => (current_key(group, member), None),
+                        Change::Specific(change) => return change.record(group),
+                    };
+                    Record { key, value }
+                }
+
+                /// The group and the change that a record of this type holds; `None` if the type is another's.
+                ///
+                /// # Errors
+                /// If it cannot be read.
+                pub(crate) fn read(
+                    record_type: i16,
+                    key: &[u8],
+                    value: Option<&[u8]>,
+                ) -> Result<Option<(String, Change)>, DecodeError> {
+                    let read = match record_type {
+                        $group_key::RECORD_TYPE => {
+                            let key: $group_key<'_> = decode_key(key)?;
+                            let change = match value {
+                                Some(value) => {
+                                    let value: $group_value = decode_value(value)?;
+                                    Change::Group { epoch: value.epoch, hash: value.metadata_hash }
+                                }
+                                None => Change::GroupEnd,
+                            };
+                            (key.group_id.into_owned(), change)
+                        }
+                        $member_key::RECORD_TYPE => {
+                            let key: $member_key<'_> = decode_key(key)?;
+                            let member = key.member_id.into_owned();
+                            let change = match value {
+                                Some(value) => Change::Member(member, $decode_member(&decode_value(value)?)),
+                                None => Change::MemberEnd(member),
+                            };
+                            (key.group_id.into_owned(), change)
+                        }
+                        $target_epoch_key::RECORD_TYPE => {
+                            let key: $target_epoch_key<'_> = decode_key(key)?;
+                            let change = match value {
+                                Some(value) => {
+                                    let value: $target_epoch_value = decode_value(value)?;
+                                    Change::TargetEpoch(value.assignment_epoch)
+                                }
+                                None => Change::TargetEpochEnd,
+                            };
+                            (key.group_id.into_owned(), change)
+                        }
+                        $target_key::RECORD_TYPE => {
+                            let key: $target_key<'_> = decode_key(key)?;
+                            let member = key.member_id.into_owned();
+                            let change = match value {
+                                Some(value) => {
+                                    let value: $target_value = decode_value(value)?;
+                                    let partitions = value.topic_partitions.into_iter();
+                                    Change::Target(
+                                        member,
+                                        assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))),
+                                    )
+                                }
+                                None => Change::TargetEnd(member),
+                            };
+                            (key.group_id.into_owned(), change)
+                        }
+                        $current_key::RECORD_TYPE => {
+                            let key: $current_key<'_> = decode_key(key)?;
+                            let member = key.member_id.into_owned();
+                            let change = match value {
+                                Some(value) => Change::Current(member, $decode_current(decode_value(value)?)),
+                                None => Change::CurrentEnd(member),
+                            };
+                            (key.group_id.into_owned(), change)
+                        }
+                        _ => {
+                            let read = $specific::read(record_type, key, value)?;
+                            return Ok(read.map(|(group, change)| (group, Change::Specific(change))));
+                        }
+                    };
+                    Ok(Some(read))
+                }
+            }
+        };
+    };
+}
+pub(super) use impl_change_codec;

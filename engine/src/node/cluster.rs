@@ -141,6 +141,7 @@ impl Core {
         cluster: &ClusterConfig,
         data_dir: &Path,
     ) -> Result<(Rc<Member>, Sender), StartError> {
+        assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
         let (member, core) = (Rc::<Member>::default(), self.clone());
         let run = member.clone().run(self.io().clone(), self.config().of_member(cluster, data_dir));
         self.io().spawn(Class::Foreground, async move {

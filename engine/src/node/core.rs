@@ -433,6 +433,7 @@ impl Core {
                 shard.expect("only shards are asked to wait").cancel((from, token));
             }
             Message::Control(from, token, request) => {
+                assert_eq!(self.io().core(), self.shards(), "only the metadata core may queue controller requests");
                 self.0.controls.borrow_mut().push_back((from, token, request));
                 self.0.control_bell.ring();
             }

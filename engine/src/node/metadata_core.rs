@@ -45,6 +45,8 @@ impl Core {
 
     /// Puts the image in force on every core, and then shows it to clients.
     pub(super) async fn publish(&self, (image, delta): NewImage) {
+        let (old, new) = (self.image().offset, image.offset);
+        assert!(new >= old, "the published metadata offset decreased from {old} to {new}");
         self.ask_all(|| Request::Apply(image.clone(), delta.clone())).await;
         *self.0.shown.borrow_mut() = image.clone();
         self.ask_all(|| Request::Show(image.clone())).await;

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use crate::shard::message::owner;
 use crate::shard::replicas::Cluster;
 use crate::shard::storage::data_dirs::DataDirs;
 use crate::shard::{Shard, ShardStart};
@@ -50,15 +51,19 @@ impl Core {
         let adopted = self.adopt(start).await;
         self.send(metadata, Message::Adopted(adopted.clone()));
         let mut requests = VecDeque::new();
+        let mut has_released = false;
         loop {
             match self.next_of_start(&mut early).await {
                 Message::Release => {
+                    assert!(adopted.is_ok(), "old journal files must be kept until recovery has succeeded");
                     let released = self.release(old.as_ref()).await;
+                    has_released = released.is_ok();
                     self.send(metadata, Message::Released(released));
                 }
                 Message::Ready(ready) => {
                     ready?;
                     adopted?;
+                    assert!(has_released, "a shard must release its old journal files before serving requests");
                     let shard = self.0.shard.borrow().clone().expect("the shard was adopted");
                     shard.run();
                     if self.config().cluster.is_some() {
@@ -122,6 +127,7 @@ impl Core {
 
     async fn adopt_into(&self, start: StartOf, dir: PathBuf) -> io::Result<()> {
         let (io, config) = (&self.0.io, &self.0.config);
+        assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
         let file_bytes = config.journal_file_bytes();
         let known = start.journal;
         make_dir(io, &dir).await?;
@@ -196,6 +202,7 @@ impl Core {
                 log.accept_loss();
             }
             let id = log.id;
+            assert_eq!(owner(id, config.shards), io.core(), "partition {id} was recovered on the wrong shard");
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, in_force) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.of(&topic.configs))));
             shard.add(topic, &in_force, log, home);

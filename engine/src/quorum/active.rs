@@ -148,11 +148,15 @@ impl Active {
 
     /// Takes a request, in its term.
     pub(super) fn ask(&mut self, from: Asker, request: ControllerRequest) {
+        assert!(self.term.is_some(), "only the active controller may queue requests");
         self.asked.push_back((from, request));
     }
 
     /// Takes up in which term it is active now, if in any. Gives the replies that hold of what is applied.
     pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Asker, ControllerReply)> {
+        if let Some((old, new)) = self.term.zip(term) {
+            assert!(new >= old, "the active controller's term decreased from {old} to {new}");
+        }
         if std::mem::replace(&mut self.term, term) != term {
             // Its entry may be committed all the same. Who has asked turns to the next controller.
             (self.asked, self.waiting, self.proposed) = Default::default();
@@ -196,6 +200,7 @@ impl Active {
         if self.term.is_none() {
             return self.registrations.clear();
         }
+        assert!(self.waiting.is_empty(), "responses for the previous entry must be released before the next proposal");
         let first = first(&self.controller);
         let (controller, data) = (self.controller.with(&first), encode_all(&first).into());
         let mut draft = Draft { controller, data, changes_voters: !first.is_empty() };

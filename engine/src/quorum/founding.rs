@@ -186,6 +186,7 @@ impl Founder {
 
     /// F3.
     fn accept(&mut self, offered: Founding, echo: Option<u64>, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
+        assert!(self.holds.is_none(), "a bootstrapped node must not accept a second bootstrap offer");
         let is_named = self.is_named_in(&offered) || planted!(AcceptByNode);
         let is_only_one = self.heard.values().flat_map(|hello| &hello.founding).all(|held| *held == offered);
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.hold(offered, random))

@@ -170,6 +170,7 @@ impl Member {
         let take_part = async {
             round.found(&mut log).await?;
             let incarnations = log.kept().incarnations.clone();
+            assert!(self.joined.borrow().is_none(), "a quorum member must join its cluster only once");
             self.joined.replace(Some(Joined { sender: peers.own(), directory_id, incarnations }));
             self.changed.ring();
             or(round.go_on(log), self.beat(&io, &config, &peers)).await
@@ -226,6 +227,7 @@ impl Member {
 
     /// From now on [`Member::next_image`] tells what differs from the present image, and replies wait for [`Member::on_shown`].
     pub(crate) fn begin_to_publish(&self) -> Arc<MetadataImage> {
+        assert!(self.shown.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
         self.shown.set(Some(self.image().offset));
         self.image()
@@ -239,6 +241,12 @@ impl Member {
 
     /// Clients see the image with that offset.
     pub(crate) fn on_shown(&self, offset: i64) {
+        assert!(
+            offset > self.shown(),
+            "the published offset must increase, but went from {} to {offset}",
+            self.shown()
+        );
+        assert!(offset <= self.image().offset, "metadata offset {offset} was published before it was applied");
         self.shown.set(Some(offset));
         self.pass_on_leases();
         self.ring_all();
@@ -289,6 +297,9 @@ impl Member {
 
     /// The round has a newer image.
     pub(super) fn set_image(&self, image: Arc<MetadataImage>, delta: MetadataDelta) {
+        assert!(self.joined.borrow().is_some(), "a node must join a cluster before applying metadata");
+        let (old, new) = (self.image().offset, image.offset);
+        assert!(new > old, "the applied offset must increase, but went from {old} to {new}");
         self.delta.borrow_mut().iter_mut().for_each(|all| all.add(&delta));
         self.image.replace(image);
         self.pass_on_leases();

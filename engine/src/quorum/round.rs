@@ -353,6 +353,7 @@ impl<'a> Round<'a> {
         for entry in voter.advance(|to, message, stored| self.peers.send(to, Message::Raft(message, stored))).await? {
             active.apply(entry.index, entry.term, entry.data)?;
         }
+        assert!(voter.stored() >= self.member.stored.get(), "the durable commit index must not decrease");
         self.member.stored.set(voter.stored());
         let (image, own) = (active.image().clone(), self.peers.own());
         // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.

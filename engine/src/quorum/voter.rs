@@ -366,6 +366,7 @@ impl Voter {
             if ready.must_sync() {
                 self.node.mut_store().keep_of_raft(&state, ready.entries()).await?;
             }
+            assert!(self.node.store().is_vote_durable(&state), "term and vote must be durable before a voter responds");
             send(ready.take_persisted_messages());
             committed.extend(ready.take_committed_entries());
             let mut rest = self.node.advance(ready);

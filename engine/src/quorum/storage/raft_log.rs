@@ -271,6 +271,7 @@ impl RaftLog {
         founding: Founding,
         image: &MetadataImage,
     ) -> io::Result<()> {
+        assert!(self.kept.identity.is_none(), "converting single-node metadata must not overwrite a Raft log");
         self.kept.incarnations = image.incarnation(identity.node_id).into_iter().collect();
         (self.kept.identity, self.kept.founding) = (Some(identity), Some(founding));
         self.kept = self.write_anew(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
@@ -312,6 +313,8 @@ impl RaftLog {
         image: &MetadataImage,
         terms: u64,
     ) -> io::Result<()> {
+        assert_eq!(founding.voters.len(), 1, "force-standalone must leave exactly one voter");
+        assert!(cluster_epochs.len() > self.kept.cluster_epochs.len(), "force-standalone must add a cluster epoch");
         (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
         // They give up their entries when they hear of it.
         self.kept.others.clear();
@@ -364,6 +367,8 @@ impl RaftLog {
     /// Has `image`, whose last entry it has and is of that term, stand for the entries up to there. What cannot be now is tried again
     /// when it has grown by `bytes` once more.
     pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
+        let indexes = self.base_index()..=self.kept.last_index();
+        assert!(indexes.contains(&(image.offset as u64)), "snapshot {} is outside the log {indexes:?}", image.offset);
         let covered = (image.offset as u64 - self.base_index()) as usize;
         let (state, later) = (self.kept.hard_state.clone(), self.kept.entries[covered..].to_vec());
         self.kept.grown_bytes = 0;
@@ -394,6 +399,7 @@ impl RaftLog {
         image: &MetadataImage,
         term: u64,
     ) -> io::Result<()> {
+        self.assert_valid_transition(state);
         loop {
             match self.write_anew(state, image, term, &[]).await {
                 Ok(kept) => {
@@ -451,12 +457,28 @@ impl RaftLog {
 
     /// What Raft wants to have kept. The vote comes first, so that no entry is ever of a later term than it.
     pub(in crate::quorum) async fn keep_of_raft(&mut self, state: &HardState, entries: &[Entry]) -> io::Result<()> {
+        self.assert_valid_transition(state);
         let unchanged = entries.first().map_or(self.kept.last_index(), |first| first.index - 1);
         let mut notes = vec![Note::Vote(state.term, state.vote, state.commit.min(unchanged))];
         notes.extend(entries.iter().cloned().map(Note::Entry));
         // Who has a change of voters knows after a start too that the one before it is committed.
         notes.extend((state.commit > unchanged).then_some(Note::Vote(state.term, state.vote, state.commit)));
         self.keep(notes).await
+    }
+
+    /// Checks Raft's rules for persistent state before `new` is written, so that a violation never reaches the disk.
+    fn assert_valid_transition(&self, new: &HardState) {
+        let old = &self.kept.hard_state;
+        assert!(new.term >= old.term, "the Raft term decreased from {} to {}", old.term, new.term);
+        assert!(new.commit >= old.commit, "the commit index decreased from {} to {}", old.commit, new.commit);
+        if new.term == old.term && old.vote != raft::INVALID_ID {
+            assert_eq!(new.vote, old.vote, "the vote changed within term {}", new.term);
+        }
+    }
+
+    /// True if the term and the vote of `state` are on disk.
+    pub(super) fn is_vote_durable(&self, state: &HardState) -> bool {
+        (self.kept.hard_state.term, self.kept.hard_state.vote) == (state.term, state.vote)
     }
 }
 

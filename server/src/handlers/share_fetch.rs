@@ -237,7 +237,7 @@ fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
         let is_right = span.first <= span.last
             && span.first >= last
             && !kinds.is_empty()
-            && (kinds.len() == 1 || span.last - span.first == kinds.len() as i64 - 1)
+            && (kinds.len() == 1 || span.last.checked_sub(span.first) == Some(kinds.len() as i64 - 1))
             && kinds.iter().all(|kind| (0..=LAST_KIND).contains(kind));
         if !is_right {
             return Err(ErrorCode::InvalidRequest);
@@ -679,5 +679,11 @@ mod tests {
         ] {
             assert_eq!(check(&wrong), Err(ErrorCode::InvalidRequest), "{wrong:?}");
         }
+    }
+
+    #[test]
+    fn acknowledgement_range_whose_length_overflows_is_rejected() {
+        let batch = Acknowledgement { span: Span { first: -1, last: i64::MAX }, kinds: vec![1, 1] };
+        assert_eq!(check(&[batch]), Err(ErrorCode::InvalidRequest));
     }
 }

@@ -86,14 +86,23 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         return Ok(same.epoch);
     }
     // So a leader has lost its epoch before its next process can lead.
-    let is_settled =
-        image.is_fenced(id) && (!pending(context, image).await.contains(&id) || planted!(RegisterWhilePending));
-    if !is_settled && !planted!(RestartKeepsEpoch) {
+    let mut is_settled = image.is_fenced(id) && !pending(context, image).await.contains(&id);
+    let mut fence = Some(Fence::Starting);
+    if planted!(RegisterWhilePending) {
+        is_settled = image.is_fenced(id);
+    }
+    if planted!(RestartKeepsEpoch) && !is_settled {
+        (is_settled, fence) = (true, None);
+    }
+    if !is_settled {
         let why = format!("The process that was broker {id} before has not been taken out of all partitions yet.");
         return Err(Refusal::new(ErrorCode::DuplicateBrokerRegistration, why));
     }
     let is_same = registered.is_some_and(|known| registration.succeeds(known));
-    let is_intact = (is_same && !registration.doubts.is_older_copy(image, id)) || planted!(BlankDiskStays);
+    let mut is_intact = is_same && !registration.doubts.is_older_copy(image, id);
+    if planted!(BlankDiskStays) {
+        is_intact = true;
+    }
     let mut last_seats = 0;
     let unseated = change_partitions(context, image, image.topics.values(), |partition, state, change| {
         let is_last = state.seats().count() == 1;
@@ -110,7 +119,6 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         );
         return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
     }
-    let fence = Some(Fence::Starting).filter(|_| !planted!(RestartKeepsEpoch) || is_settled);
     let broker = Broker {
         epoch: image.offset + 1,
         directories: registration.directories.keys().copied().collect(),
@@ -160,8 +168,10 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
     let fences: Vec<_> = fences.map(|(id, why)| (*id, Some(*why))).collect();
     let image = set_fences(context, &fences);
     let has_outlived = |member: i32, other: i32| {
+        if planted!(SettleWithoutEcho) {
+            return true;
+        }
         fencing.witnesses.get(&other).is_some_and(|witnesses| witnesses.contains(&member))
-            || planted!(SettleWithoutEcho)
     };
     let mut pending = BTreeSet::new();
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {

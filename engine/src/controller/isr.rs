@@ -38,9 +38,16 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
     let is_asked_for = |replica: &i32| change.isr.iter().any(|(member, _)| member == replica);
     let isr: Vec<i32> = state.replicas.iter().copied().filter(is_asked_for).collect();
     let is_eligible = |(member, incarnation): &(i32, Uuid)| {
-        let is_same = image.incarnation(*member) == Some(*incarnation) || planted!(AlterWithoutIncarnation);
+        let mut is_same = image.incarnation(*member) == Some(*incarnation);
+        if planted!(AlterWithoutIncarnation) {
+            is_same = true;
+        }
         state.isr.contains(member) || (is_same && !image.is_fenced(*member))
     };
+    let mut has_pending_fence = is_pending(image, state);
+    if planted!(AlterWhilePending) {
+        has_pending_fence = false;
+    }
     let refusals = [
         (change.leader_epoch > state.leader_epoch, ErrorCode::NotController),
         (change.partition_epoch > state.partition_epoch, ErrorCode::NotController),
@@ -49,7 +56,7 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         (change.partition_epoch < state.partition_epoch, ErrorCode::InvalidUpdateVersion),
         (isr.len() != change.isr.len() || isr.is_empty(), ErrorCode::InvalidRequest),
         // R23: the leader may be dead, and this request old.
-        (is_pending(image, state) && !planted!(AlterWhilePending), ErrorCode::OperationNotAttempted),
+        (has_pending_fence, ErrorCode::OperationNotAttempted),
         (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
     ];
     if let Some((_, error)) = refusals.into_iter().find(|(applies, _)| *applies) {

@@ -48,10 +48,11 @@ impl<'a> Change<'a> {
 
     /// R14: the broker may lack what it had. It loses its seat, be it the last one.
     pub(super) fn unseat(mut self, broker: i32) -> Change<'a> {
-        if !(planted!(BlankLastIsrStays) && self.after.isr == [broker]) {
-            self.after.isr.retain(|member| *member != broker);
-        }
         self.complete.retain(|member| *member != broker);
+        if planted!(BlankLastIsrStays) && self.after.isr == [broker] {
+            return self;
+        }
+        self.after.isr.retain(|member| *member != broker);
         self
     }
 
@@ -84,9 +85,10 @@ impl<'a> Change<'a> {
     pub(super) fn led_uncleanly_by(mut self, replica: i32) -> Change<'a> {
         (self.after.isr, self.after.leader) = (vec![replica], replica);
         self.complete.clear();
-        if !planted!(UncleanUnmarked) {
-            self.after.unclean_epoch = self.before.leader_epoch + 1;
+        if planted!(UncleanUnmarked) {
+            return self;
         }
+        self.after.unclean_epoch = self.before.leader_epoch + 1;
         self
     }
 
@@ -156,9 +158,12 @@ impl<'a> Change<'a> {
     /// R15: while the ISR is too small nothing is committed, so that who has left it since lacks nothing.
     fn elr(&self) -> Vec<i32> {
         let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
-        match self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas) {
+        let is_under_min_isr = self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas);
+        if planted!(StaleElr) && !is_under_min_isr {
+            return self.before.elr.iter().copied().filter(is_out).collect();
+        }
+        match is_under_min_isr {
             true => self.after.replicas.iter().copied().filter(is_out).collect(),
-            false if planted!(StaleElr) => self.before.elr.iter().copied().filter(is_out).collect(),
             false => Vec::new(),
         }
     }
@@ -170,9 +175,15 @@ impl<'a> Change<'a> {
             replicas.find(|replica| seats.contains(replica) && !self.image.is_fenced(*replica))
         };
         let of_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
-        let of_elr = first_unfenced(&self.after.elr).filter(|_| of_isr.is_none() && !planted!(ElrNeverElected));
-        let any = of_elr.filter(|_| planted!(UncleanBesideSeat)).and_then(|_| first_unfenced(&self.after.replicas));
-        if let Some(replica) = any.filter(|replica| !self.after.elr.contains(replica)) {
+        let mut of_elr = first_unfenced(&self.after.elr).filter(|_| of_isr.is_none());
+        if planted!(ElrNeverElected) {
+            of_elr = None;
+        }
+        if planted!(UncleanBesideSeat)
+            && of_elr.is_some()
+            && let Some(replica) = first_unfenced(&self.after.replicas)
+            && !self.after.elr.contains(&replica)
+        {
             (self.after.isr, self.after.elr, self.after.leader) = (vec![replica], Vec::new(), replica);
             return self.after.unclean_epoch = self.before.leader_epoch + 1;
         }

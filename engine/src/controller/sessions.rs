@@ -225,7 +225,11 @@ impl Sessions {
         }
         let last = term.admitted.get(&id).copied();
         let fresh = last.map_or(term.first_nonce, |(_, nonce)| nonce)..=term.nonce;
-        if !fresh.contains(&echo) && !planted!(LateRegistration) {
+        let mut is_fresh = fresh.contains(&echo);
+        if planted!(LateRegistration) {
+            is_fresh = true;
+        }
+        if !is_fresh {
             return Admission::Later;
         }
         if let Some((known, session)) = registered.zip(self.sessions.get(&id)) {
@@ -234,11 +238,19 @@ impl Sessions {
             if !is_gone {
                 return Admission::Duplicate;
             }
-            if !image.is_fenced(id) && !planted!(RestartKeepsEpoch) {
+            let mut must_fence = !image.is_fenced(id);
+            if planted!(RestartKeepsEpoch) {
+                must_fence = false;
+            }
+            if must_fence {
                 term.fall_due(id, Fence::Restarted);
                 return Admission::Later;
             }
-            if term.pending.contains(&id) && !planted!(RegisterWhilePending) {
+            let mut is_pending = term.pending.contains(&id);
+            if planted!(RegisterWhilePending) {
+                is_pending = false;
+            }
+            if is_pending {
                 return Admission::Later;
             }
         }
@@ -310,7 +322,10 @@ impl Sessions {
         let fewest = term.due.keys().map(|id| witnesses_of(term, *id).len()).min();
         term.first_echo_at = fewest.filter(|echoes| *echoes > 0).map(|_| term.first_echo_at.unwrap_or(now));
         let has_waited = term.first_echo_at.is_some_and(|at| now.since(at) >= WAIT_FOR_ECHOES);
-        let is_ripe = fewest == Some(others.len()) || has_waited || (planted!(SettleWithoutEcho) && fewest.is_some());
+        let mut is_ripe = fewest == Some(others.len()) || has_waited;
+        if planted!(SettleWithoutEcho) {
+            is_ripe |= fewest.is_some();
+        }
         let has_news = std::mem::take(&mut term.has_echoes) && !term.pending.is_empty();
         if !is_ripe && !has_news {
             return None;

@@ -353,12 +353,14 @@ impl Offsets {
         if pass.is_through && !piece.is_full() {
             self.write_left(&mut pass, piece, step);
         }
-        let progress = match () {
+        let mut progress = match () {
             () if !pass.is_through || piece.is_full() => Progress::More,
-            () if planted!(SnapshotLeavesOutPending) => Progress::Whole,
             () if !pass.left.is_empty() || self.has_pending_before(&pass) => Progress::Waits,
             () => Progress::Whole,
         };
+        if planted!(SnapshotLeavesOutPending) && progress == Progress::Waits {
+            progress = Progress::Whole;
+        }
         self.pass = (progress != Progress::Whole).then_some(pass);
         progress
     }

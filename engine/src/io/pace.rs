@@ -58,7 +58,11 @@ impl Pace {
     pub async fn spend(&self, cost: usize) {
         let spent = self.spent.get() + cost;
         let Some(io) = &self.io else { return };
-        if spent <= self.turn || planted!(LongWorkInOneTurn) {
+        if planted!(LongWorkInOneTurn) {
+            self.spent.set(spent);
+            return;
+        }
+        if spent <= self.turn {
             self.spent.set(spent);
         } else {
             self.spent.set(cost.min(self.turn));

@@ -319,11 +319,13 @@ impl Acls {
         for rules in self.about(kind, name) {
             decision = match (decision, judge(rules, subject, operation)) {
                 (_, Some(Permission::Deny)) => return Decision::Denied,
-                (_, Some(Permission::Allow)) if planted!(DenyAfterAllow) => return Decision::Allowed,
                 (_, Some(Permission::Allow)) => Decision::Allowed,
                 (Decision::NoAcl, None) => Decision::NoRule,
                 (before, None) => before,
             };
+            if planted!(DenyAfterAllow) && decision == Decision::Allowed {
+                return decision;
+            }
         }
         decision
     }

@@ -206,7 +206,11 @@ impl Core {
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, in_force) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.of(&topic.configs))));
             shard.add(topic, &in_force, log, home);
-            found.push((id, if planted!(TakenOverWithoutCopy) { Vec::new() } else { recovered.pieces }));
+            let mut pieces = recovered.pieces;
+            if planted!(TakenOverWithoutCopy) {
+                pieces.clear();
+            }
+            found.push((id, pieces));
         }
         // Producers in the journal are newer than those of any checkpoint.
         for (id, pieces) in found {

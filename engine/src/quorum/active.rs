@@ -172,11 +172,10 @@ impl Active {
             stats.controller_commits.record(self.io.now().since(since));
         }
         stats.controller_queue.set((self.asked.len() + self.waiting.len()) as i64);
-        if self.proposed.is_none() || planted!(RepliesBeforeCommit) {
-            std::mem::take(&mut self.waiting)
-        } else {
-            Vec::new()
+        if planted!(RepliesBeforeCommit) {
+            return std::mem::take(&mut self.waiting);
         }
+        if self.proposed.is_none() { std::mem::take(&mut self.waiting) } else { Vec::new() }
     }
 
     fn next_rebalance(&self) -> Option<Instant> {

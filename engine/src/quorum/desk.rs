@@ -116,7 +116,10 @@ impl Desk {
         let it = self.visitors.get_mut(&from.incarnation)?;
         it.oldest = it.oldest.max(ask.oldest);
         it.requests = it.requests.split_off(&it.oldest);
-        if ask.number < it.oldest || it.requests.contains_key(&ask.number) && !planted!(AskedTwice) {
+        if planted!(AskedTwice) {
+            it.requests.remove(&ask.number);
+        }
+        if ask.number < it.oldest || it.requests.contains_key(&ask.number) {
             return it.requests.get(&ask.number)?.clone();
         }
         it.requests.insert(ask.number, None);

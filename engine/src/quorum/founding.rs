@@ -135,20 +135,29 @@ impl Founder {
         }
         let before = self.heard.insert(from, hello.clone());
         if let Some(held) = &self.holds {
-            let other = hello.founding.filter(|it| planted!(HolderAccepts) && it != held && self.is_named_in(it));
-            return other.map(|other| self.hold(other, random));
+            if planted!(HolderAccepts) {
+                let other = hello.founding.filter(|it| it != held && self.is_named_in(it));
+                return other.map(|other| self.hold(other, random));
+            }
+            return None;
         }
         let is_as_before =
             before.is_some_and(|it| (it.identity, it.founding) == (hello.identity.clone(), hello.founding.clone()));
         if self.is_founder(self.identity.node_id) && !is_as_before {
-            self.round.take_if(|_| !planted!(OneRound));
-            self.confirmed.retain(|node| planted!(OneRound) && *node != from);
+            if planted!(OneRound) {
+                self.confirmed.retain(|node| *node != from);
+            } else {
+                self.round = None;
+                self.confirmed.clear();
+            }
         }
         if !self.has_same_list(&hello) {
             return None;
         }
+        if planted!(FounderAloneOffers) && hello.founding.is_some() && !self.is_founder(from) {
+            return None;
+        }
         match hello.founding {
-            Some(_) if planted!(FounderAloneOffers) && !self.is_founder(from) => None,
             Some(offered) => self.accept(offered, hello.echo, random),
             None if self.is_founder(self.identity.node_id) => {
                 self.confirmed.extend((self.round.is_some() && hello.round == self.round).then_some(from));
@@ -158,7 +167,10 @@ impl Founder {
                 if self.is_founder(from) && hello.round.is_some() && hello.round != self.round {
                     // F3: it says that it is blank, so that no offer from before may count any more.
                     self.round = hello.round;
-                    self.nonce = if planted!(LateOffer) { self.nonce } else { random() };
+                    if planted!(LateOffer) {
+                        return None;
+                    }
+                    self.nonce = random();
                 }
                 None
             }
@@ -168,15 +180,21 @@ impl Founder {
     /// F2: founds if it is the founder, and all were blank at one time. To be called at a start too: a list of one hears no hello.
     pub fn found(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         let is_blank = |hello: &&Hello| hello.founding.is_none() && self.has_same_list(hello);
-        let others =
-            if planted!(FoundWithMajority) { self.identity.list.len() / 2 } else { self.identity.list.len() - 1 };
+        let mut others = self.identity.list.len() - 1;
+        if planted!(FoundWithMajority) {
+            others = self.identity.list.len() / 2;
+        }
         let knows_all = self.heard.values().filter(is_blank).count() >= others;
         if self.holds.is_some() || !self.is_founder(self.identity.node_id) || !knows_all {
             return None;
         }
         // Drawn after all directories are known: each that answers it was blank now.
         self.round.get_or_insert_with(&mut *random);
-        if self.confirmed.len() < others && !planted!(StaleHello) {
+        let mut needs_confirmations = self.confirmed.len() < others;
+        if planted!(StaleHello) {
+            needs_confirmations = false;
+        }
+        if needs_confirmations {
             return None;
         }
         let all = self.heard.values().map(|hello| &hello.identity).chain([&self.identity]);
@@ -187,7 +205,10 @@ impl Founder {
     /// F3.
     fn accept(&mut self, offered: Founding, echo: Option<u64>, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         assert!(self.holds.is_none(), "a bootstrapped node must not accept a second bootstrap offer");
-        let is_named = self.is_named_in(&offered) || planted!(AcceptByNode);
+        let mut is_named = self.is_named_in(&offered);
+        if planted!(AcceptByNode) {
+            is_named = true;
+        }
         let is_only_one = self.heard.values().flat_map(|hello| &hello.founding).all(|held| *held == offered);
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.hold(offered, random))
     }
@@ -203,7 +224,10 @@ impl Founder {
     }
 
     fn has_same_list(&self, hello: &Hello) -> bool {
-        hello.identity.list == self.identity.list || planted!(ListsNotCompared)
+        if planted!(ListsNotCompared) {
+            return true;
+        }
+        hello.identity.list == self.identity.list
     }
 
     fn is_named_in(&self, founding: &Founding) -> bool {
@@ -242,6 +266,9 @@ impl Founder {
         if planted!(AbandonUnheard) {
             return 2 * (left - self.unheard().len()) <= founding.voters.len();
         }
-        self.unheard().is_empty() && (2 * left <= founding.voters.len() || planted!(AbandonUnchecked))
+        if planted!(AbandonUnchecked) {
+            return self.unheard().is_empty();
+        }
+        self.unheard().is_empty() && 2 * left <= founding.voters.len()
     }
 }

@@ -97,20 +97,23 @@ impl Survivor {
 /// A sentence for the operator: also if the node has not seen that proved.
 pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
     let (mut log, identity) = open(io, directory).await?;
+    let mut has_entries = log.kept().last_index() > 0;
+    if planted!(AbandonWithEntry) {
+        has_entries = false;
+    }
     let refusal = match log.kept() {
         kept if kept.founding.is_none() => "this node holds no founding",
-        kept if kept.last_index() > 0 && !planted!(AbandonWithEntry) => {
+        _ if has_entries => {
             "this node's cluster has been at work; if its quorum is lost, see `corelog metadata force-standalone`"
         }
         kept if !kept.is_doomed => {
             "this node's founding may still succeed; start all listed nodes, and it says in its log if it cannot"
         }
         _ => {
-            let directory_id = if planted!(AbandonKeepsDirectory) {
-                identity.directory_id
-            } else {
-                random_id(&mut || io.random_u64())
-            };
+            if planted!(AbandonKeepsDirectory) {
+                return log.begin_anew(vec![Note::Identity(identity)]).await;
+            }
+            let directory_id = random_id(&mut || io.random_u64());
             return log.begin_anew(vec![Note::Identity(Identity { directory_id, ..identity })]).await;
         }
     };

@@ -357,7 +357,10 @@ impl<'a> Round<'a> {
         self.member.stored.set(voter.stored());
         let (image, own) = (active.image().clone(), self.peers.own());
         // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.
-        let term = voter.active_term().filter(|term| *term == active.applied_term() || planted!(DecidesBeforeOwnEntry));
+        let mut term = voter.active_term().filter(|term| *term == active.applied_term());
+        if planted!(DecidesBeforeOwnEntry) {
+            term = voter.active_term();
+        }
         if active.term() != term {
             desk.on_new_term();
             term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));

@@ -217,8 +217,10 @@ impl Voter {
     /// The term in which it leads, once it has applied all that any leader before has committed.
     pub(super) fn active_term(&self) -> Option<u64> {
         let raft = &self.node.raft;
-        (raft.state == StateRole::Leader && (raft.apply_to_current_term() || planted!(DecidesBeforeOwnEntry)))
-            .then_some(raft.term)
+        if planted!(DecidesBeforeOwnEntry) && raft.state == StateRole::Leader {
+            return Some(raft.term);
+        }
+        (raft.state == StateRole::Leader && raft.apply_to_current_term()).then_some(raft.term)
     }
 
     /// Lets its time pass. After a pause that is one tick: it has not listened meanwhile.
@@ -272,10 +274,12 @@ impl Voter {
 
     /// An entry that its directory has had, if the message shows that its log lacks that: the log is an older copy. Its sender has
     /// heard that it has `stored`.
-    pub(super) fn lost_entry(&self, message: &Message, stored: u64) -> Option<u64> {
+    pub(super) fn lost_entry(&self, message: &Message, mut stored: u64) -> Option<u64> {
+        if planted!(OlderDiskVotes) {
+            stored = 0;
+        }
         let raft = &self.node.raft;
         let is_of_leader = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
-        let stored = if planted!(OlderDiskVotes) { 0 } else { stored };
         let had = if is_of_leader { stored.max(message.commit) } else { stored };
         (message.to == raft.id && had > raft.raft_log.last_index()).then_some(had)
     }

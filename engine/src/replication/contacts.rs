@@ -46,11 +46,14 @@ impl Contacts {
 
     /// A keep-alive has come: its sender has told all fences that it knew of.
     pub fn on_keep_alive(&mut self, now: Instant, from: Process) {
-        let settles = match self.of(from) {
+        let mut settles = match self.of(from) {
             Some(heard) if now.since(heard.last) < self.lease => heard.settles,
-            Some(_) if !planted!(WaitingKeepAliveCounts) => now + self.lease / PART_TO_SETTLE,
-            _ => now,
+            Some(_) => now + self.lease / PART_TO_SETTLE,
+            None => now,
         };
+        if planted!(WaitingKeepAliveCounts) && self.of(from).is_some_and(|heard| now.since(heard.last) >= self.lease) {
+            settles = now;
+        }
         self.heard.insert(from.broker, Heard { incarnation: from.incarnation, last: now, settles });
     }
 

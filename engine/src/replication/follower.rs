@@ -115,7 +115,12 @@ impl Follower {
             () if from == log.start => true,
             // The leader has forgotten the epoch before its start.
             () if from == append.log_start => is_known || (from < log.end && log.epoch_at(from) == append.epoch),
-            () => log.epoch_at(from - 1) == append.epoch_before || planted!(MatchOffsetOnly),
+            () => {
+                if planted!(MatchOffsetOnly) {
+                    return None;
+                }
+                log.epoch_at(from - 1) == append.epoch_before
+            }
         };
         // R19: all that it has is given up, or was never committed.
         (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Answer(append.mismatch(log)) })
@@ -128,8 +133,15 @@ impl Follower {
 
     /// From where to where it has the leader's log on stable storage, if that is news.
     pub(super) fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i64, i64)> {
-        let matched = if planted!(AckUnmatched) && self.leader >= 0 { log.end } else { self.matched? };
-        let end = if planted!(AckBeforeDurable) { matched } else { matched.min(log.durable_end) };
+        let mut matched = self.matched;
+        if planted!(AckUnmatched) && self.leader >= 0 {
+            matched = Some(log.end);
+        }
+        let matched = matched?;
+        let mut end = matched.min(log.durable_end);
+        if planted!(AckBeforeDurable) {
+            end = matched;
+        }
         (self.told.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
     }
 }
@@ -147,26 +159,44 @@ fn take(append: &Append, log: LogView<'_>) -> Step {
 fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     let (of_leader, end, mut own) = (append.bounds, log.end, log.bounds);
     let has_holes = end < of_leader.holes;
+    let mut is_catching_up = end >= own.settled;
+    let mut has_seen_removed_tombstones = of_leader.gone <= end;
+    let mut can_continue_rebuild = (of_leader.gone..=of_leader.settled).contains(&own.settled);
+    if planted!(RebuildAsCatchUp) {
+        is_catching_up = true;
+    }
+    if planted!(CatchUpPastTombstones) {
+        has_seen_removed_tombstones = true;
+    }
+    if planted!(RebuildMixed) {
+        can_continue_rebuild = true;
+    }
     if log.start == end {
         if has_holes || end < own.settled {
             (own.settled, own.gone) = (of_leader.settled, of_leader.gone);
         }
-    } else if end >= own.settled || planted!(RebuildAsCatchUp) {
-        (of_leader.gone <= end || planted!(CatchUpPastTombstones)).then_some(())?;
-    } else if (of_leader.gone..=of_leader.settled).contains(&own.settled) || planted!(RebuildMixed) {
+    } else if is_catching_up {
+        has_seen_removed_tombstones.then_some(())?;
+    } else if can_continue_rebuild {
         own.gone = own.gone.max(of_leader.gone);
     } else {
         (own.gone.max(of_leader.gone) <= end).then_some(())?;
-        own.settled = if planted!(SettledKept) { own.settled } else { end };
+        own.settled = end;
+        if planted!(SettledKept) {
+            own.settled = log.bounds.settled;
+        }
     }
     if has_holes {
         (own.holes, own.decided) = (own.holes.max(of_leader.holes), own.decided.max(of_leader.decided));
     }
-    match () {
-        () if planted!(GoneNotInherited) => own.gone = log.bounds.gone,
-        () if planted!(HolesNotInherited) => own.holes = log.bounds.holes,
-        () if planted!(HolesAsSettled) => own.holes = log.bounds.holes.max(own.holes.min(of_leader.settled)),
-        () => {}
+    if planted!(GoneNotInherited) {
+        own.gone = log.bounds.gone;
+    }
+    if planted!(HolesNotInherited) {
+        own.holes = log.bounds.holes;
+    }
+    if planted!(HolesAsSettled) {
+        own.holes = log.bounds.holes.max(own.holes.min(of_leader.settled));
     }
     Some(own)
 }

@@ -142,7 +142,12 @@ impl Leader {
             let is_asked = !is_newer && known.as_ref().is_some_and(|known| known.is_asked);
             // Another process may have another disk. It may have answered in this round already, unheard.
             let round = known.as_ref().map_or(0, |known| known.round.wrapping_add(1));
-            let known = known.filter(|known| known.process == process || planted!(AckWithoutIncarnation));
+            let known = known.filter(|known| {
+                if planted!(AckWithoutIncarnation) {
+                    return true;
+                }
+                known.process == process
+            });
             let mut follower = Progress {
                 process,
                 is_fenced: image.is_fenced(broker),
@@ -170,10 +175,17 @@ impl Leader {
         let is_asked_out = |it: &Progress| {
             self.request.as_ref().is_some_and(|asked| asked.change.isr.iter().all(|(id, _)| *id != it.process.broker))
         };
-        self.followers.iter().filter(move |follower| match follower {
-            it if planted!(ShrinkBeforeCommit) && is_asked_out(it) => false,
-            it if planted!(HwSkipsPending) && it.is_fenced => false,
-            it => it.is_in_isr || (it.is_asked && !planted!(HwOverCommittedIsr)),
+        self.followers.iter().filter(move |follower| {
+            if planted!(ShrinkBeforeCommit) && is_asked_out(follower) {
+                return false;
+            }
+            if planted!(HwSkipsPending) && follower.is_fenced {
+                return false;
+            }
+            if planted!(HwOverCommittedIsr) {
+                return follower.is_in_isr;
+            }
+            follower.is_in_isr || follower.is_asked
         })
     }
 
@@ -182,8 +194,13 @@ impl Leader {
     }
 
     pub(super) fn has_enough_replicas(&self) -> bool {
-        let followers = if planted!(MinIsrOverMaximal) { self.waited_for().count() } else { self.in_isr().count() };
-        followers + 1 >= self.min_isr || planted!(HwUnderMinIsr)
+        if planted!(HwUnderMinIsr) {
+            return true;
+        }
+        if planted!(MinIsrOverMaximal) {
+            return self.waited_for().count() + 1 >= self.min_isr;
+        }
+        self.in_isr().count() + 1 >= self.min_isr
     }
 
     /// R7: what may be committed. Nothing while the ISR is too small, for then the ELR could be elected, and is not waited for.
@@ -280,7 +297,12 @@ impl Leader {
         patience: Patience,
     ) {
         let epoch = self.epoch;
-        let is_registered = |known: &&mut Progress| known.process == from || planted!(AckWithoutIncarnation);
+        let is_registered = |known: &&mut Progress| {
+            if planted!(AckWithoutIncarnation) {
+                return true;
+            }
+            known.process == from
+        };
         let Some(follower) = self.follower(from.broker).filter(is_registered) else { return };
         let this_round = (epoch, follower.round);
         match answer {
@@ -376,11 +398,16 @@ impl Leader {
     fn wanted_isr(&self, now: Instant, committed: Range<i64>, patience: Patience) -> Option<Vec<i32>> {
         let Range { start, end: high_watermark } = committed;
         // R10. The high watermark that a new leader knows may be behind the true one.
-        let needed =
-            if planted!(ExpandBehindEpochStart) { high_watermark } else { high_watermark.max(self.epoch_start) };
+        let mut needed = high_watermark.max(self.epoch_start);
+        if planted!(ExpandBehindEpochStart) {
+            needed = high_watermark;
+        }
+        if planted!(ExpandBehindAll) {
+            needed = 0;
+        }
         let belongs = |it: &&Progress| {
             // R19: as a leader it would show again what was deleted.
-            let has_all = it.durable_end >= Some(if planted!(ExpandBehindAll) { 0 } else { needed });
+            let has_all = it.durable_end >= Some(needed);
             let has_caught_up = it.durable_start >= start && has_all && !it.is_late(now, patience);
             // Producers that waited for it would keep the memory of requests from those of other topics.
             let takes_nothing = it.is_hindered || it.lateness.is_stuck(now, patience);
@@ -411,10 +438,13 @@ impl Leader {
     /// R9: a copy of a refused request may still be under way, and be taken. Only a newer partition epoch ends that; asking for the
     /// ISR that there is brings one.
     pub(super) fn withdraw(&mut self, refused: &IsrChange) {
+        if planted!(NoWithdraw) {
+            return;
+        }
         let isr: Vec<i32> = self.in_isr().map(|it| it.process.broker).collect();
         let withdrawal = self.change_to(&isr);
         let is_open = |request: &&mut Request| request.change == *refused && *refused != withdrawal;
-        let Some(request) = self.request.as_mut().filter(is_open).filter(|_| !planted!(NoWithdraw)) else { return };
+        let Some(request) = self.request.as_mut().filter(is_open) else { return };
         *request = Request { change: withdrawal, next_at: Instant::default() };
         if planted!(DropPendingOnReject) {
             self.request = None;

@@ -147,8 +147,11 @@ impl Replica {
     /// Takes all that an image says at once (R11). Images come in their order, and some may be left out.
     pub fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, .. } = metadata;
-        let is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
-        if !is_registered && !planted!(StaleRegistrationLeads) {
+        let mut is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
+        if planted!(StaleRegistrationLeads) {
+            is_registered = true;
+        }
+        if !is_registered {
             // Either it is older than this process, or another one has taken its place.
             self.role = Role::Unregistered;
             return;
@@ -181,7 +184,10 @@ impl Replica {
     /// R22: what was committed before an unclean election says nothing of the logs after it.
     fn pass_unclean(&mut self, unclean_epoch: i32, log: LogView<'_>) {
         if unclean_epoch > self.committed.unclean_epoch {
-            let high_watermark = if planted!(HwKeptAcrossUnclean) { self.committed.high_watermark } else { log.start };
+            let mut high_watermark = log.start;
+            if planted!(HwKeptAcrossUnclean) {
+                high_watermark = self.committed.high_watermark;
+            }
             self.committed = Committed { high_watermark, unclean_epoch };
         }
     }
@@ -213,7 +219,10 @@ impl Replica {
             Role::Unregistered => None,
             Role::Follower(_) => Some(high_watermark.min(log.durable_end)),
             Role::Leader(leader) => {
-                Some(high_watermark).filter(|end| *end >= leader.epoch_start || planted!(NewLeaderExposes))
+                if planted!(NewLeaderExposes) {
+                    return Some(high_watermark);
+                }
+                Some(high_watermark).filter(|end| *end >= leader.epoch_start)
             }
         }
     }
@@ -351,10 +360,18 @@ impl Replica {
     /// What is to be done with an append from `leader`. After a change of the log it is to be called again with the same one, until
     /// it is done. Who cannot make the change answers [`Append::refused`].
     pub fn on_append(&mut self, leader: i32, append: &Append, log: LogView<'_>) -> Step {
-        if matches!(self.role, Role::Unregistered) && !planted!(UnregisteredFollows) {
+        let mut is_unregistered = matches!(self.role, Role::Unregistered);
+        if planted!(UnregisteredFollows) {
+            is_unregistered = false;
+        }
+        if is_unregistered {
             return Step::Answer(append.refused(message::Hindrance::NotReady));
         }
-        if append.leader_epoch < self.epoch && !planted!(ZombieAppend) {
+        let mut is_stale = append.leader_epoch < self.epoch;
+        if planted!(ZombieAppend) {
+            is_stale = false;
+        }
+        if is_stale {
             return Step::Answer(Answer::Fenced(self.epoch));
         }
         if append.leader_epoch > self.epoch || matches!(self.role, Role::Unregistered) {
@@ -365,7 +382,11 @@ impl Replica {
         }
         let Role::Follower(follower) = &mut self.role else { unreachable!("S8: an epoch has one leader") };
         assert_eq!(follower.leader, leader, "S8: an epoch has one leader");
-        if follower.may_differ_in_holes(append, log) && !planted!(HolesKeptAcrossUnclean) {
+        let mut may_differ = follower.may_differ_in_holes(append, log);
+        if planted!(HolesKeptAcrossUnclean) {
+            may_differ = false;
+        }
+        if may_differ {
             // K10. A seat has been through that since, which only an image of this epoch can tell.
             if self.applied_epoch < self.epoch {
                 return Step::Answer(append.refused(message::Hindrance::NotReady));

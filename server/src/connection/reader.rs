@@ -181,8 +181,10 @@ impl<'a> Reader<'a> {
 
 /// Requests of one class wait for memory with their like only.
 pub(super) fn class_of(size: usize) -> accounts::Class {
+    if planted!(ReservedByAnnouncement) {
+        return accounts::Class::Received;
+    }
     match size {
-        _ if planted!(ReservedByAnnouncement) => accounts::Class::Received,
         _ if size <= limits::SMALL_REQUEST => accounts::Class::ReceivedSmall,
         _ if size <= limits::LARGE_REQUEST => accounts::Class::Received,
         _ => accounts::Class::ReceivedLarge,

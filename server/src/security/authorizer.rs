@@ -171,7 +171,10 @@ impl Decisions {
         }
         // A core without an authorizer never comes here.
         self.0.resize_with(limits::DECISIONS / WAYS, Default::default);
-        let key = Some((if planted!(DecisionOutlivesChange) { 0 } else { offset }, client, operation));
+        let mut key = Some((offset, client, operation));
+        if planted!(DecisionOutlivesChange) {
+            key = Some((0, client, operation));
+        }
         let seed = (client as u32) << 4 | operation.code() as u32;
         let set = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % (limits::DECISIONS / WAYS)];
         if set.iter().any(|place| place.key == key && place.topic == topic) {

@@ -656,7 +656,11 @@ impl ClassicGroup {
         }
         if generation >= 0 || !member_id.is_empty() || instance_id.is_some() {
             self.check_member(member_id, instance_id)?;
-            if generation != self.generation && !planted!(FencedGenerationCommits) {
+            let mut is_fenced = generation != self.generation;
+            if planted!(FencedGenerationCommits) {
+                is_fenced = false;
+            }
+            if is_fenced {
                 return Err(ErrorCode::IllegalGeneration);
             }
         } else if !is_transactional && self.state != State::Empty {

@@ -479,7 +479,10 @@ impl ConsumerGroup {
         let target = self.targets.get(id).unwrap_or(&none);
         let owners = &self.owners;
         let is_free = |topic: Uuid, partition: i32| {
-            planted!(AssignBeforeRevoke) || owners.get(&topic).is_none_or(|owners| !owners.contains_key(&partition))
+            if planted!(AssignBeforeRevoke) {
+                return true;
+            }
+            owners.get(&topic).is_none_or(|owners| !owners.contains_key(&partition))
         };
         let current = &self.members[id].current;
         let Some(next) = reconcile::next(current, self.assignment_epoch, target, owned, is_free) else { return };

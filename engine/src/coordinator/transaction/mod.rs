@@ -275,7 +275,11 @@ impl TransactionCoordinator {
                 };
                 // That ends a producer for good, and a coordinator that is deposed says it of a transaction that its successor has
                 // begun. So the answer waits for a record, which only a leader can commit.
-                if answer == Err(ErrorCode::InvalidTxnState) && !planted!(DeposedCoordinatorRefuses) {
+                let mut needs_record = answer == Err(ErrorCode::InvalidTxnState);
+                if planted!(DeposedCoordinatorRefuses) {
+                    needs_record = false;
+                }
+                if needs_record {
                     step.records.push(self.ids[&transactional_id].record(&transactional_id));
                 }
                 answer

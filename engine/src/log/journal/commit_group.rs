@@ -321,7 +321,11 @@ impl Group {
         if total > bytes.len() || header.directory_end() != total {
             return Err(NotAGroup::Damaged);
         }
-        if !planted!(NoCrcAtRecovery) && crc32c::crc32c(&bytes[CRC_FROM..total]) != header.crc {
+        let mut is_corrupt = crc32c::crc32c(&bytes[CRC_FROM..total]) != header.crc;
+        if planted!(NoCrcAtRecovery) {
+            is_corrupt = false;
+        }
+        if is_corrupt {
             return Err(NotAGroup::Damaged);
         }
         let mut rest = &bytes[directory..total];

@@ -158,7 +158,10 @@ impl Journal {
 
     /// Has a large file made for an entry of `len` bytes, if it needs one.
     pub(super) fn want(&self, whom: For, len: usize) {
-        if !self.is_large(len) || planted!(LargeBatchNotAdopted) && self.state.borrow().files.unbounded {
+        if !self.is_large(len) {
+            return;
+        }
+        if planted!(LargeBatchNotAdopted) && self.state.borrow().files.unbounded {
             return;
         }
         // Its group repeats the directory of the one before it, which is no larger than such a group.

@@ -525,7 +525,10 @@ impl Journal {
     /// Writes a new file's header, and then says so in the file before it.
     async fn write_headers(&self, switch: Switch) -> io::Result<()> {
         self.write(&switch.file, 0, switch.header.encode()).await?;
-        let Some((file, header)) = switch.previous.filter(|_| !planted!(NextFileUnannounced)) else { return Ok(()) };
+        if planted!(NextFileUnannounced) {
+            return Ok(());
+        }
+        let Some((file, header)) = switch.previous else { return Ok(()) };
         // That file's own header may still be on its way to the same block.
         self.durable_bell.until(|| (self.state.borrow().first_in_flight >= switch.ticket).then_some(())).await;
         let (position, bytes) = header.encode_followed();
@@ -545,17 +548,23 @@ impl Journal {
 
     /// Writes, with a flush.
     async fn write(&self, file: &File, position: u64, bytes: Bytes) -> io::Result<()> {
+        let mut must_flush = true;
+        if planted!(WriteWithoutFlush) {
+            must_flush = false;
+        }
         // Until a start has taken over what it found, it serves nobody.
-        let is_start = planted!(ServeBeforeRecoveryFlush) && self.state.borrow().files.unbounded;
+        if planted!(ServeBeforeRecoveryFlush) && self.state.borrow().files.unbounded {
+            must_flush = false;
+        }
         let (began, written) = (self.io.now(), bytes.len());
-        let mut result = match planted!(WriteWithoutFlush) || is_start {
-            true => file.write_at(position, bytes.clone()).await,
-            false => file.write_durable_despite_lacks(&self.io, position, bytes.clone()).await,
+        let mut result = match must_flush {
+            true => file.write_durable_despite_lacks(&self.io, position, bytes.clone()).await,
+            false => file.write_at(position, bytes.clone()).await,
         };
         if planted!(LackEndsJournal) {
             result = file.write_durable_at(position, bytes.clone()).await;
         }
-        if result.is_err() && planted!(RetryFailedFlush) {
+        if planted!(RetryFailedFlush) && result.is_err() {
             result = file.sync().await;
         }
         result?;

@@ -66,7 +66,10 @@ impl Log {
     /// What compaction has to do at `now_ms`; `None` if nothing is worth it.
     pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
         let rules = self.config().compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
-        let stable = if planted!(CleanAboveStable) { self.durable_end_offset() } else { self.last_stable_offset() };
+        let mut stable = self.last_stable_offset();
+        if planted!(CleanAboveStable) {
+            stable = self.durable_end_offset();
+        }
         let stable = stable.min(self.damage_above(self.log_start_offset() - 1));
         let is_ripe = |segment: &&Segment| {
             let is_young = rules.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= rules.min_lag_ms;
@@ -228,11 +231,15 @@ impl Transactions {
         if !batch.attributes().is_transactional() {
             return false;
         }
+        if planted!(AbortOutlivesMarker)
+            && let Some((_, went_by)) = self.aborted.get_mut(&batch.producer_id())
+        {
+            *went_by = true;
+            return true;
+        }
         match self.aborted.get_mut(&batch.producer_id()) {
             // Of one that is over its marker may have been among what is missing.
-            Some((transaction, went_by))
-                if batch.last_offset() < transaction.last_offset || planted!(AbortOutlivesMarker) =>
-            {
+            Some((transaction, went_by)) if batch.last_offset() < transaction.last_offset => {
                 *went_by = true;
                 true
             }
@@ -273,7 +280,11 @@ impl<'a> Pass<'a> {
     pub(crate) async fn begin(means: &'a Means<'a>, log: &'a SharedLog, plan: Plan) -> io::Result<Pass<'a>> {
         let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
         let (start, end) = (first.base_offset, last.end_offset);
-        if plan.dirty_from.is_some() && !planted!(HolesAfterThePass) {
+        let mut leaves_holes = plan.dirty_from.is_some();
+        if planted!(HolesAfterThePass) {
+            leaves_holes = false;
+        }
+        if leaves_holes {
             log.borrow_mut().expect_holes(end);
         }
         directory::check(means.io, log).await?;
@@ -478,9 +489,10 @@ impl<'a> Pass<'a> {
         active.add_aborted(&self.group.aborted);
         active.cover_to(group[group.len() - 1].end_offset);
         let seal = active.prepare_seal();
-        if !planted!(CompactedBeforeFlush)
-            && let Indexes::Lost(error) = seal.run().await?
-        {
+        if planted!(CompactedBeforeFlush) {
+            return self.means.io.sync_dir(dir).await.map(|()| Some(active.segment));
+        }
+        if let Indexes::Lost(error) = seal.run().await? {
             return Err(error);
         }
         self.means.io.sync_dir(dir).await?;
@@ -495,15 +507,18 @@ impl<'a> Pass<'a> {
             if is_last_of_producer { Left::Whole } else { Left::Nothing }
         } else if batch.attributes().is_control() {
             self.left_of_marker(batch).await?
-        } else if self.transactions.is_aborted(batch) && !planted!(MarkerBeforeItsData) {
-            Left::Nothing
         } else {
-            self.left_of_records(batch).await?
-        };
-        Ok(match left {
-            Left::Nothing if is_last_of_producer && !planted!(LastOfProducerDropped) => {
-                Left::Changed(without_records(batch))
+            let mut is_aborted = self.transactions.is_aborted(batch);
+            if planted!(MarkerBeforeItsData) {
+                is_aborted = false;
             }
+            if is_aborted { Left::Nothing } else { self.left_of_records(batch).await? }
+        };
+        if planted!(LastOfProducerDropped) {
+            return Ok(left);
+        }
+        Ok(match left {
+            Left::Nothing if is_last_of_producer => Left::Changed(without_records(batch)),
             left => left,
         })
     }
@@ -516,8 +531,10 @@ impl<'a> Pass<'a> {
 
     /// Q after a pass that has noted keys so far. Where values may be left in a batch that was passed over, later tombstones stay.
     fn settled_by(&self, noted_to: i64) -> i64 {
+        if planted!(SettledEarly) {
+            return noted_to;
+        }
         match self.settles {
-            _ if planted!(SettledEarly) => noted_to,
             true => noted_to.min(self.passed_over).max(self.settled),
             false => self.settled,
         }
@@ -531,15 +548,23 @@ impl<'a> Pass<'a> {
 
     async fn left_of_marker(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
         let sees_all = self.noted_to.is_some();
-        let (is_over, aborted) = self.transactions.end(batch);
+        let (mut is_over, aborted) = self.transactions.end(batch);
         // What was aborted went at once; what was committed may be among what this pass does not see.
         if aborted.is_none() && !sees_all {
             return Ok(Left::Whole);
         }
-        let is_over = is_over || planted!(MarkerBeforeItsData);
+        if planted!(MarkerBeforeItsData) {
+            is_over = true;
+        }
         if is_over && self.is_due(batch) {
-            let counts = aborted.is_some() || planted!(CommitCounted);
-            if counts && !planted!(AbortNotCounted) {
+            let mut counts = aborted.is_some();
+            if planted!(CommitCounted) {
+                counts = true;
+            }
+            if planted!(AbortNotCounted) {
+                counts = false;
+            }
+            if counts {
                 self.group.gone = batch.last_offset() + 1;
             }
             return Ok(Left::Nothing);
@@ -557,7 +582,10 @@ impl<'a> Pass<'a> {
     }
 
     async fn left_of_records(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
-        let is_due = self.is_due(batch) || planted!(TombstoneBeforeItsHorizon);
+        let mut is_due = self.is_due(batch);
+        if planted!(TombstoneBeforeItsHorizon) {
+            is_due = true;
+        }
         let is_noted = self.is_noted(batch);
         let Pass { keys, group, unpacked, pace, means, .. } = self;
         let mut has_tombstone = false;

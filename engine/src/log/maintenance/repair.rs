@@ -54,7 +54,10 @@ impl Extent {
         let end = batches(bytes).try_fold(self.offsets.start, |next, batch| {
             let batch = batch.ok().filter(|batch| batch.crc_ok() && batch.base_offset() == next)?;
             let has_all = i64::from(batch.record_count()) == batch.last_offset() + 1 - next;
-            let is_own = epochs.epoch_of(next) == Some(batch.partition_leader_epoch()) || planted!(RepairAnyEpoch);
+            let mut is_own = epochs.epoch_of(next) == Some(batch.partition_leader_epoch());
+            if planted!(RepairAnyEpoch) {
+                is_own = true;
+            }
             (has_all && batch.delete_horizon_ms().is_none() && is_own).then(|| batch.last_offset() + 1)
         });
         // Offsets and bytes end together.

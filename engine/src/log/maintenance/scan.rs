@@ -66,11 +66,10 @@ impl Scan {
         };
         let whole = runs.iter().take_while(is_whole).count();
         let Some(last) = runs[..whole].last() else {
-            return if planted!(CleanOverDamage) {
-                Ok(None)
-            } else {
-                Err(damaged(format!("offset {}", first.base_offset)))
-            };
+            if planted!(CleanOverDamage) {
+                return Ok(None);
+            }
+            return Err(damaged(format!("offset {}", first.base_offset)));
         };
         (self.next, self.position) = (self.next + whole, last.end_position());
         Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))

@@ -174,7 +174,9 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     }
     log.borrow().check_cut(new_end)?;
     assert_eq!(log.borrow().log_end_offset(), end, "nothing is appended to a log that is being cut");
-    if let Some(last) = below.as_ref().and_then(|below| below.0.last).filter(|_| planted!(SegmentsCutEarly)) {
+    if planted!(SegmentsCutEarly)
+        && let Some(last) = below.as_ref().and_then(|below| below.0.last)
+    {
         let dir = log.borrow().dir().clone();
         segment::cut_files(means.io, &dir, &last).await?;
     }
@@ -182,7 +184,13 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     let new_end = log.borrow_mut().cut_off(means.journal, at, below);
     means.opened.forget(id);
     tracing::info!(partition = %id, end, new_end, "the log's end was cut off");
-    until(means, || log.borrow().is_cut_durable() || planted!(CutCountsBeforeDurable)).await?;
+    let is_durable = || {
+        if planted!(CutCountsBeforeDurable) {
+            return true;
+        }
+        log.borrow().is_cut_durable()
+    };
+    until(means, is_durable).await?;
     if planted!(CutRecycledEarly) {
         log.borrow_mut().skip_next_checkpoint();
     }

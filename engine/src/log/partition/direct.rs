@@ -181,9 +181,10 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places
     }
     let bytes = piece.bytes();
     let write = log.borrow().segments.active.as_ref().expect("a piece has its segment").prepare_append(&bytes);
-    match planted!(ExtentBeforeSegmentFlush) {
-        true => write.run().await?,
-        false => write.run_durable().await?,
+    if planted!(ExtentBeforeSegmentFlush) {
+        write.run().await?;
+    } else {
+        write.run_durable().await?;
     }
     drain::sync_directory(io, log).await?;
     if !journal.has_room(EXTENTS_ROOM) {

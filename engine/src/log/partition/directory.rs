@@ -134,7 +134,10 @@ impl Contents {
 /// If there is a lack of something.
 pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
     let (claim, dir, id) = (log.borrow().claim, log.borrow().dir.clone(), log.borrow().id);
-    if claim == Claim::Own || planted!(DirectoryTakenByName) && claim == Claim::Unchecked {
+    if planted!(DirectoryTakenByName) && claim == Claim::Unchecked {
+        return Ok(true);
+    }
+    if claim == Claim::Own {
         return Ok(true);
     }
     let label = match Label::of(io, &dir).await {

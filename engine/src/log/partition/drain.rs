@@ -146,8 +146,14 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
         }
         (log.dir.clone(), log.segments.to_vec())
     };
-    let active = match ActiveSegment::reopen(io, &dir, &segments).await {
-        Err(error) if DiskFault::is_of_file(&error) && !planted!(BadFileIsDiskFailure) => {
+    let reopened = ActiveSegment::reopen(io, &dir, &segments).await;
+    if planted!(BadFileIsDiskFailure)
+        && let Err(error) = reopened
+    {
+        return Err(error);
+    }
+    let active = match reopened {
+        Err(error) if DiskFault::is_of_file(&error) => {
             log.borrow_mut().leave_segment(&error);
             return Ok(());
         }
@@ -366,10 +372,13 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
     if !log.borrow().deleted {
         trim_active(log).await?;
     }
-    let needs_flush = {
+    let mut needs_flush = {
         let log = log.borrow();
-        has_unflushed(&log) && !log.deleted && !planted!(CloseWithoutFlush)
+        has_unflushed(&log) && !log.deleted
     };
+    if planted!(CloseWithoutFlush) {
+        needs_flush = false;
+    }
     if needs_flush {
         flush_drained(io, log).await?;
     }

@@ -148,6 +148,10 @@ impl Log {
     pub(crate) fn restore(record: LogRecord, dir: PathBuf, config: LogConfig) -> Log {
         let end = record.drained_end_offset.max(record.damaged.last().map_or(0, |range| range.1));
         let claim = if record.segments.is_empty() { Claim::None } else { Claim::Unchecked };
+        let mut producers = ProducerStates::restore(record.producers);
+        if planted!(ForgetProducerState) {
+            producers = ProducerStates::default();
+        }
         Log {
             id: record.id,
             dir: dir.into(),
@@ -167,11 +171,7 @@ impl Log {
             received_bytes: 0,
             copies: 0,
             segments: Segments::restore(record.segments),
-            producers: if planted!(ForgetProducerState) {
-                ProducerStates::default()
-            } else {
-                ProducerStates::restore(record.producers)
-            },
+            producers,
             ending: VecDeque::new(),
             aborted: VecDeque::new(),
             epochs: record.epochs,
@@ -255,18 +255,25 @@ impl Log {
     /// is open until its marker is committed.
     pub(crate) fn last_stable_offset(&self) -> i64 {
         let committed_end = self.committed_end();
-        if committed_end < self.unnoted_end.max(if planted!(CleansBelowHoles) { 0 } else { self.bounds.holes }) {
+        let Bounds { mut holes, mut decided, .. } = self.bounds;
+        if planted!(CleansBelowHoles) {
+            holes = 0;
+        }
+        if planted!(TransactionsStayOpen) {
+            decided = 0;
+        }
+        if committed_end < self.unnoted_end.max(holes) {
             return self.log_start_offset;
         }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
         // K9: a replica may have missed a commit marker that compaction has removed on the leader.
-        let decided = if planted!(TransactionsStayOpen) { 0 } else { self.bounds.decided };
         let open = self.producers.first_open_offset_beyond(decided).into_iter().chain(ending).min();
+        if planted!(StableOffsetAheadOfOpenTransaction) {
+            return committed_end;
+        }
         match open {
-            Some(offset) if !planted!(StableOffsetAheadOfOpenTransaction) => {
-                committed_end.min(offset.max(self.log_start_offset))
-            }
-            _ => committed_end,
+            Some(offset) => committed_end.min(offset.max(self.log_start_offset)),
+            None => committed_end,
         }
     }
 
@@ -286,7 +293,10 @@ impl Log {
     /// The batches before `end_offset` are lost. A transaction that was open before them may have ended there, and the next
     /// marker of its producer would be taken for its own.
     fn note_lost(&mut self, end_offset: i64) {
-        let open = self.producers.first_open_offset().filter(|_| !planted!(LostMarkerForgotten));
+        if planted!(LostMarkerForgotten) {
+            return;
+        }
+        let open = self.producers.first_open_offset();
         self.aborted.extend(open.map(|first_offset| AbortedTransaction::unknown(first_offset, end_offset)));
     }
 
@@ -374,7 +384,10 @@ impl Log {
 
     /// Whether a drain has failed by the fault of the log's own files; gives whether that is news.
     pub(crate) fn set_broken(&mut self, broken: bool) -> bool {
-        self.undrained.set_broken(broken && !planted!(UnwritablePartitionHoldsMemory));
+        self.undrained.set_broken(broken);
+        if planted!(UnwritablePartitionHoldsMemory) {
+            self.undrained.set_broken(false);
+        }
         std::mem::replace(&mut self.broken, broken) != broken
     }
 
@@ -515,7 +528,10 @@ impl Log {
     /// The oldest journal file that the log still needs.
     pub(crate) fn oldest_journal_file(&self) -> Option<u64> {
         let files = self.undrained_chunks().map(|chunk| chunk.file_sequence);
-        if planted!(RecycledByEnd) { files.max() } else { files.min() }
+        if planted!(RecycledByEnd) {
+            return files.max();
+        }
+        files.min()
     }
 
     /// From now on appends go past the journal; true if the caller must see to [`super::direct::write_waiting`]. Not
@@ -645,7 +661,10 @@ impl Log {
     /// the cut, and its earlier values with the pass.
     pub(in crate::log) fn expect_holes(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
-        let holes = if planted!(HolesAtTheBound) { end } else { self.committed_end() };
+        let mut holes = self.committed_end();
+        if planted!(HolesAtTheBound) {
+            holes = end;
+        }
         self.bounds.holes = self.bounds.holes.max(holes);
         self.bounds.decided = self.bounds.decided.max(end);
     }
@@ -967,9 +986,10 @@ impl Log {
             let batch = batch.expect("recovery hands on whole batches");
             self.forget_empty_epochs(batch.base_offset());
             self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
-            if !planted!(ForgetProducerState) {
-                self.note_producer(&batch, batch.base_offset());
+            if planted!(ForgetProducerState) {
+                continue;
             }
+            self.note_producer(&batch, batch.base_offset());
         }
         let entry = self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s);
         assert_eq!(entry.base_offset, self.log_end_offset, "{}: what a start takes over has no gap", self.id);
@@ -1044,7 +1064,7 @@ impl Log {
 
     /// What the checkpoint says of the log now: if not `whole`, of producers only what has changed since the last time.
     pub(super) fn record(&mut self, whole: bool) -> LogRecord {
-        LogRecord {
+        let mut record = LogRecord {
             id: self.id,
             ownership: self.ownership,
             log_start_offset: self.log_start_offset,
@@ -1059,9 +1079,19 @@ impl Log {
                 high_watermark: self.committed.high_watermark.min(self.durable_end_offset),
                 ..self.committed
             },
-            bounds: Bounds { gone: if planted!(GoneNotDurable) { 0 } else { self.bounds.gone }, ..self.bounds },
-            cut: if planted!(NoCutInCheckpoint) { 0 } else { self.cuts.0 + u32::from(planted!(CheckpointBeforeCut)) },
+            bounds: self.bounds,
+            cut: self.cuts.0,
+        };
+        if planted!(GoneNotDurable) {
+            record.bounds.gone = 0;
         }
+        if planted!(NoCutInCheckpoint) {
+            record.cut = 0;
+        }
+        if planted!(CheckpointBeforeCut) {
+            record.cut += 1;
+        }
+        record
     }
 
     /// The bytes of the chunk that ends at `end_offset`, if it is in no segment yet and lies in that memory.

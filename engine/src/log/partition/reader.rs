@@ -375,9 +375,12 @@ impl DiskRead {
             let from = (run.position - start) as usize;
             let to = (from + run.length as usize).min(bytes.len());
             let run_bytes = bytes.slice(from.min(to)..to);
-            if run_bytes.len() == run.length as usize
-                && (planted!(NoCrcAtRecovery) || crc32c::crc32c(&run_bytes) == run.crc)
-            {
+            let is_complete = run_bytes.len() == run.length as usize;
+            let mut is_intact = is_complete && crc32c::crc32c(&run_bytes) == run.crc;
+            if planted!(NoCrcAtRecovery) {
+                is_intact = is_complete;
+            }
+            if is_intact {
                 if self.segment.generation > 0 && taken.is_empty() && is_before(&run_bytes) {
                     gap = Some(run.end_offset);
                     continue;

@@ -85,8 +85,10 @@ impl Segments {
     }
 
     /// Those from `at` on, as many as `old`, are that one from now on, or nothing.
-    pub(super) fn replace(&mut self, at: usize, old: &[Segment], new: Option<Segment>) {
-        let new = if planted!(OlderGenerationSurvives) { old.first().copied() } else { new };
+    pub(super) fn replace(&mut self, at: usize, old: &[Segment], mut new: Option<Segment>) {
+        if planted!(OlderGenerationSurvives) {
+            new = old.first().copied();
+        }
         self.list.splice(at..at + old.len(), new);
         self.outdated = Outdated::Yes;
     }

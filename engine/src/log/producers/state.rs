@@ -270,7 +270,10 @@ impl ProducerStates {
         {
             // librdkafka numbers anew what it has given up at an abort, also if that was stored: these are other records.
             let has_ended = batch.transactional && producer.open_since.is_none_or(|open| original.base_offset < open);
-            return match has_ended && !planted!(RepeatsEndedTransaction) {
+            if planted!(RepeatsEndedTransaction) {
+                return SequenceCheck::Duplicate(*original);
+            }
+            return match has_ended {
                 true => SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber),
                 false => SequenceCheck::Duplicate(*original),
             };
@@ -295,7 +298,11 @@ impl ProducerStates {
         let states = self.states.borrow();
         let Some(producer) = states.newest(marker.producer_id) else { return Ok(()) };
         let late = bumped && producer.open_since.is_some() && marker.producer_epoch == producer.epoch;
-        if (marker.producer_epoch < producer.epoch || late) && !planted!(MarkerOfPreviousEpochAccepted) {
+        let mut is_fenced = marker.producer_epoch < producer.epoch || late;
+        if planted!(MarkerOfPreviousEpochAccepted) {
+            is_fenced = false;
+        }
+        if is_fenced {
             return Err(ErrorCode::InvalidProducerEpoch);
         }
         if marker.coordinator_epoch < producer.coordinator_epoch {
@@ -406,12 +413,16 @@ impl ProducerStates {
         let forgotten = std::mem::take(&mut states.forgotten);
         let mut changes = ProducerChanges::new(whole, if whole { Vec::new() } else { forgotten });
         for (id, slot) in &mut states.slots {
-            let is_left_out = planted!(CheckpointLeavesOutProducer) && !whole && slot.saved == Saved::Outdated;
             if let Some(drained) = slot.drained.as_ref().filter(|_| whole || slot.saved != Saved::Current) {
-                let said = if planted!(SnapshotHoldsCutOffBatch) { &slot.newest } else { drained };
-                if !is_left_out {
-                    changes.add(*id, said.clone());
+                if planted!(CheckpointLeavesOutProducer) && !whole && slot.saved == Saved::Outdated {
+                    slot.saved = Saved::Current;
+                    continue;
                 }
+                let mut said = drained;
+                if planted!(SnapshotHoldsCutOffBatch) {
+                    said = &slot.newest;
+                }
+                changes.add(*id, said.clone());
                 slot.saved = Saved::Current;
             }
         }

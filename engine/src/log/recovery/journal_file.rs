@@ -171,15 +171,21 @@ impl JournalFile {
 
     /// The whole group at `position`, if it belongs to this use of the file.
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<Group>> {
-        let lineage = if planted!(NoIncarnationGuard) { None } else { Some(self.header.lineage) };
+        let mut lineage = Some(self.header.lineage);
+        if planted!(NoIncarnationGuard) {
+            lineage = None;
+        }
         self.pieces.group(position, lineage).await
     }
 
     /// Whether the file once had bytes in `range` that it lacks now. Each has room for a group, whatever its header says.
     pub(super) fn is_cut_off_in(&self, range: Range<usize>) -> bool {
+        if planted!(ShortFileIsTornEnd) {
+            return false;
+        }
         let made = self.header.span.bytes.max(FILE_GROUPS_START + BLOCK as u64);
         let end = usize::try_from(made).map_or(range.end, |made| made.min(range.end));
-        range.start.max(self.pieces.bytes) < end && !planted!(ShortFileIsTornEnd)
+        range.start.max(self.pieces.bytes) < end
     }
 
     /// How many whole groups of this use of the file there are.

@@ -266,9 +266,10 @@ async fn read_files(
     let needed_from = contents.iter().map(|contents| contents.start.file_sequence).min().unwrap_or(0);
     // Those of a start that was cut off before its first checkpoint hold nothing but copies of what is in these.
     let is_own = |lineage: &Lineage| {
-        contents.is_empty()
-            || planted!(CutOffStartCounts)
-            || contents.iter().any(|contents| contents.start.journal == lineage.journal)
+        if planted!(CutOffStartCounts) {
+            return true;
+        }
+        contents.is_empty() || contents.iter().any(|contents| contents.start.journal == lineage.journal)
     };
     let (mut files, mut free, mut next_name) = (Vec::new(), Vec::new(), 0);
     for entry in io.read_dir(dir).await? {
@@ -470,7 +471,12 @@ fn collect_entries(journal: usize, walk: Walk, said: &mut BTreeMap<PartitionId, 
 /// Applies what the journals say to what the checkpoint knows. Idempotent: what lies at or below the end
 /// already reached is skipped.
 fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> RecoveredLog {
-    said.retain(|said| said.entry.ownership >= record.ownership || planted!(OwnershipIgnored));
+    said.retain(|said| {
+        if planted!(OwnershipIgnored) {
+            return true;
+        }
+        said.entry.ownership >= record.ownership
+    });
     let proves = |gap: &Gap, said: &Said| said.journal == gap.journal && said.sequence > gap.last_unknown;
     let is_open = |gap: &&Gap| gap.ownership >= record.ownership && !said.iter().any(|said| proves(gap, said));
     record.suspended |= gaps.iter().any(|gap| is_open(&gap));
@@ -478,9 +484,16 @@ fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> Recovered
     // corrupt one held is taken all the same.
     said.sort_by_key(|said| (said.entry.base_offset, std::cmp::Reverse(said.entry.ownership), said.sequence));
     let cuts = Cuts::of(&said);
-    said.retain(|said| !planted!(OlderCutDropped) || said.entry.cut >= cuts.newest());
-    said.retain(|said| !planted!(CheckpointCutEnough) || said.entry.cut >= record.cut);
-    let unknown_cut = if planted!(NoCutAtRecovery) { i64::MAX } else { cuts.of_segments(record.cut) };
+    if planted!(OlderCutDropped) {
+        said.retain(|said| said.entry.cut >= cuts.newest());
+    }
+    if planted!(CheckpointCutEnough) {
+        said.retain(|said| said.entry.cut >= record.cut);
+    }
+    let mut unknown_cut = cuts.of_segments(record.cut);
+    if planted!(NoCutAtRecovery) {
+        unknown_cut = i64::MAX;
+    }
     let drained_end = record.drained_end_offset;
     let mut end = drained_end.min(unknown_cut);
     let mut taken = record.damaged.last().map_or(0, |range| range.1.min(unknown_cut));
@@ -541,13 +554,18 @@ struct Cuts(Vec<Entry>);
 
 impl Cuts {
     fn of(said: &[Said]) -> Cuts {
-        let is_cut = |said: &&Said| said.entry.kind == EntryKind::Cut && !planted!(CutForgottenByReplay);
+        if planted!(CutForgottenByReplay) {
+            return Cuts(Vec::new());
+        }
+        let is_cut = |said: &&Said| said.entry.kind == EntryKind::Cut;
         Cuts(said.iter().filter(is_cut).map(|said| said.entry).collect())
     }
 
     /// Up to where counts what was written after that cut; all of it if there was no later one.
-    fn first_after(&self, cut: u32) -> i64 {
-        let cut = if planted!(AppendKeepsCut) { cut.saturating_sub(1) } else { cut };
+    fn first_after(&self, mut cut: u32) -> i64 {
+        if planted!(AppendKeepsCut) {
+            cut = cut.saturating_sub(1);
+        }
         self.0.iter().filter(|later| later.cut > cut).map(|later| later.end_offset).min().unwrap_or(i64::MAX)
     }
 

@@ -209,7 +209,10 @@ impl<'a> Walker<'a> {
                 continue;
             }
             let proof = after.synced_up_to.max(evidence(later).await?);
-            let is_corrupt = proof > self.found.last_sequence && !planted!(TruncateAtCorruptMiddle);
+            let mut is_corrupt = proof > self.found.last_sequence;
+            if planted!(TruncateAtCorruptMiddle) {
+                is_corrupt = false;
+            }
             let Some((at, group)) = after.next.filter(|_| is_corrupt) else {
                 let here = file.pieces.at(position, BLOCK).await?;
                 let is_begun = Group::begun(&here, file.header.lineage).is_some();
@@ -234,8 +237,11 @@ impl<'a> Walker<'a> {
     }
 
     fn follows(&self, group: &Group) -> bool {
+        if planted!(NoIncarnationGuard) {
+            return true;
+        }
         let is_next = group.place.sequence == self.found.last_sequence + 1;
-        planted!(NoIncarnationGuard) || (is_next && group.place.previous_crc == self.found.last_crc)
+        is_next && group.place.previous_crc == self.found.last_crc
     }
 
     fn accept(&mut self, group: &Group) {
@@ -264,8 +270,11 @@ impl<'a> Walker<'a> {
         tracing::error!(from, next, "journal groups that had been synced are corrupt");
         // Of those that are unknown only the last matters, and there may be any number.
         for sequence in from.max(next.saturating_sub(2))..next {
-            match witness.filter(|_| sequence + 1 == next) {
-                Some(_) if planted!(IgnorePreviousDirectory) => {}
+            let witness = witness.filter(|_| sequence + 1 == next);
+            if planted!(IgnorePreviousDirectory) && witness.is_some() {
+                continue;
+            }
+            match witness {
                 Some(group) => {
                     let place = match place.filter(|_| sequence == from) {
                         Some(FileEnd { file, position }) => {

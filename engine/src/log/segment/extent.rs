@@ -65,7 +65,10 @@ impl Extent {
         // What cannot be read comes as zeros, and does not match.
         let bytes = file.read_around_faults(io, start, round_up(to)).await?.0.freeze();
         let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
-        let whole = found.filter(|bytes| planted!(NoCrcAtRecovery) || crc32c::crc32c(bytes) == self.crc);
+        if planted!(NoCrcAtRecovery) && found.is_some() {
+            return Ok(found);
+        }
+        let whole = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
         if whole.is_none() {
             tracing::error!(partition = %id, extent = ?self, "batches that had been written past the journal are damaged");
         }

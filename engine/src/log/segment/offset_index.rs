@@ -85,7 +85,9 @@ impl Run {
 
 /// The index of the run that holds `offset`, or else of the first one after it.
 pub(crate) fn find(runs: &[Run], offset: i64) -> usize {
-    let offset = if planted!(IndexOffByOneBatch) { offset + 1 } else { offset };
+    if planted!(IndexOffByOneBatch) {
+        return runs.partition_point(|run| run.end_offset <= offset + 1);
+    }
     runs.partition_point(|run| run.end_offset <= offset)
 }
 

@@ -101,7 +101,10 @@ impl Challenge {
         let token = world.image.tokens.get(&self.name);
         let token = token.filter(|token| world.token_key.is_some_and(|key| key.has_made(&self.name, token)));
         let token = token.ok_or("there is no such delegation token")?;
-        let expiry_ms = Some(token.expiry_ms).filter(|_| !planted!(TokenAfterExpiry));
+        let mut expiry_ms = Some(token.expiry_ms);
+        if planted!(TokenAfterExpiry) {
+            expiry_ms = None;
+        }
         if expiry_ms.is_some_and(|ms| ms <= world.now_ms) {
             return Err("the delegation token has expired");
         }

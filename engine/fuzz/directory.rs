@@ -1,6 +1,7 @@
-//! The data directory in which `targets/file.rs` changes one file, and whose files `seeds.rs` gives it to start from.
+//! A data directory fixture. The `file` fuzz target replaces one of its files, and the original files are the seed
+//! corpus.
 #![cfg(feature = "files")]
-#![allow(dead_code, reason = "the tests of nodes use the rest")]
+#![allow(dead_code, reason = "the shared modules contain helpers that only the node tests use")]
 
 #[path = "../tests/node/broker.rs"]
 mod broker;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 
 use engine::io::sim::{NodeId, World};
 
-/// The kinds of files, and what the name of one ends in.
+/// The kinds of file that are fuzzed, as (name, path suffix).
 pub const KINDS: [(&str, &str); 8] = [
     ("log", ".log"),
     ("index", ".index"),
@@ -28,18 +29,18 @@ pub const KINDS: [(&str, &str); 8] = [
     ("label", "/partition.metadata"),
 ];
 
-/// See the module.
+/// A snapshot of a node's data directory, with one file of each kind selected for fuzzing.
 pub struct Directory {
     left: written::Left,
-    /// The file of each kind.
+    /// The path of the selected file for each entry of `KINDS`.
     chosen: [PathBuf; KINDS.len()],
 }
 
 impl Directory {
-    /// With segments, and with records that the journals alone hold.
+    /// Builds the data directory of a killed node. It has segments, and records that are only in the journals.
     pub fn of_killed_node() -> Directory {
         let mut left = written::with_news(written::left(1, true, 300), 3);
-        // Room, which nobody reads.
+        // Reserve files only hold disk space and are never read.
         left.files.retain(|path, _| !path.ends_with("reserve"));
         let chosen = KINDS.map(|(kind, ending)| {
             let is_meant = |path: &&PathBuf| {
@@ -47,13 +48,13 @@ impl Directory {
                 path.ends_with(ending) && (kind != "checkpoint" || path.contains(kind))
             };
             let is_free = |path: &&PathBuf| kind == "journal" && left.older.get(*path) == left.files.get(*path);
-            // Of a partition's files the first is sealed.
-            left.files.keys().filter(is_meant).min_by_key(is_free).expect("there is a file of each kind").clone()
+            // A partition's first segment is a sealed one.
+            left.files.keys().filter(is_meant).min_by_key(is_free).expect("the fixture must contain a file of each kind").clone()
         });
         Directory { left, chosen }
     }
 
-    /// What the file of that kind holds.
+    /// Returns the contents of the selected file of the given kind.
     pub fn content(&self, kind: u8) -> &[u8] {
         &self.left.files[self.path(kind)]
     }
@@ -62,11 +63,12 @@ impl Directory {
         &self.chosen[usize::from(kind) % KINDS.len()]
     }
 
-    /// A node that has all of it, with other content in the file of that kind, which is given too.
+    /// Creates a simulated node with this directory, in which the file of the given kind is replaced by `content`. Also
+    /// returns that file's path.
     pub fn with_file(&self, kind: u8, content: &[u8]) -> (Rc<World>, NodeId, PathBuf) {
         let (world, node) = self.left.on_disk(1);
         world.put_file(node, self.path(kind), content);
-        // A scan goes through a segment whose index is lost.
+        // Empty the index, so that the segment is scanned.
         if self.path(kind).extension().is_some_and(|ending| ending == "log") {
             world.put_file(node, &self.path(kind).with_extension("index"), &[]);
         }

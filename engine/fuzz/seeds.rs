@@ -1,5 +1,5 @@
-//! Writes the inputs that fuzzing starts from into `seeds/<target>/`; `cargo run --features files --example seeds` in this
-//! folder, when a format changes.
+//! Generates the fuzzing seed corpus in `seeds/<target>/`. After a format change, run
+//! `cargo run --features files --example seeds` in this folder.
 
 use std::path::{Path, PathBuf};
 
@@ -27,14 +27,14 @@ fn save(folder: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     std::fs::write(PathBuf::from(folder).join(name), bytes)
 }
 
-/// The file of each kind of `targets/file.rs`, without its last zeros.
+/// Writes a seed for each file kind of the `file` target, with most trailing zeros removed.
 #[cfg(feature = "files")]
 fn files(folder: &Path) -> std::io::Result<()> {
     let directory = corelog_fuzz::Directory::of_killed_node();
     for (kind, (name, _)) in (0..).zip(corelog_fuzz::KINDS) {
         let content = directory.content(kind);
         let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        // An entry may end in zeros, and all checksums are.
+        // Keep some zeros: an entry may end in zeros, and all checksums are zero here.
         save(folder, name, &[&[kind], &content[..content.len().min(used + 64)]].concat())?;
     }
     Ok(())
@@ -52,17 +52,17 @@ fn request<'a, R: Request<'a>>(request: &R, version: i16) -> Vec<u8> {
     let client_id = Some("seed".into());
     RequestHeader { api_key: R::API_KEY, api_version: version, correlation_id: 1, client_id }.encode(&mut encoder);
     request.encode(&mut encoder, version);
-    encoder.finish_contiguous().expect("a seed can be written").to_vec()
+    encoder.finish_contiguous().expect("the seed request must encode").to_vec()
 }
 
 fn requests(folder: &Path) -> std::io::Result<()> {
-    // Of each API the oldest and the newest version with an empty body, most of which do not parse: enough to
-    // lead to the API.
+    // The oldest and newest version of each API, with a zeroed body. Most do not parse, but they lead the fuzzer to the
+    // API.
     for api_key in ApiKey::ALL {
         for version in [*api_key.versions().start(), *api_key.versions().end()] {
             let mut encoder = Encoder::new();
             RequestHeader { api_key, api_version: version, correlation_id: 1, client_id: None }.encode(&mut encoder);
-            let mut bytes = encoder.finish_contiguous().expect("a seed can be written").to_vec();
+            let mut bytes = encoder.finish_contiguous().expect("the seed header must encode").to_vec();
             bytes.extend([0; 16]);
             save(folder, &format!("{}-{version}", api_key.name()), &bytes)?;
         }

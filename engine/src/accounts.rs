@@ -1,10 +1,13 @@
-//! A core's memory, by what it is used for.
+//! A core's memory budget, divided into classes by use.
 //!
-//! Whoever keeps what clients can make large asks first, and waits, shrinks, evicts or refuses when there is no
-//! room. Partitions and connections take theirs from the tail cache, and groups and transactional ids may grow into what is left
-//! of it, which then evicts more. The invariant: a class never holds more than its bound, but for one holder that began while
-//! nobody else held anything, and one whose turn it is (see [`Reservation::grow_in_turn`]); and what was taken is given back
-//! exactly once. It does not know what the bytes are, nor whether they are really allocated.
+//! Code that holds data whose size clients control reserves memory first. If the class is full, it waits, shrinks,
+//! evicts or rejects. Partitions and connections are charged against the tail cache's share. Groups and transactional
+//! ids may grow into the rest of that share, which makes the cache evict more. This is accounting only: the module
+//! neither allocates nor knows what the bytes are for.
+//!
+//! Invariants: reserved bytes are released exactly once. A class never exceeds its limit, except through a reservation
+//! that grew while it was the only holder, and through the one reservation that holds the class's *overdraft* (see
+//! [`Reservation::grow_or_overdraw`]).
 
 mod queue;
 
@@ -16,33 +19,33 @@ use std::task::Poll;
 use crate::limits::{LEAST_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_PART};
 use queue::{Need, Place, Queue, Room};
 
-/// What memory is used for. Each class has a bound of its own, so that none starves another.
+/// A category of memory use. Each class has its own limit, so that none can starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
 pub enum Class {
-    /// Small requests, from before their bodies are read until they are answered.
+    /// Small requests, from before their body is read until their response is ready.
     ReceivedSmall,
-    /// Ordinary requests.
+    /// Requests of ordinary size.
     Received,
-    /// Large requests.
+    /// Large requests, kept separate so that they cannot block ordinary ones.
     ReceivedLarge,
-    /// Small answers, until they are written.
+    /// Small responses, until they are written to the connection.
     AnswersSmall,
-    /// Answers, until they are written.
+    /// All other responses, until they are written to the connection.
     Answers,
-    /// Answers that are made, and wait for one of the two classes before.
+    /// Finished responses that are waiting for memory in `ResponsesSmall` or `Responses`.
     AnswersWaiting,
-    /// Appended batches that are in no segment yet.
+    /// Appended batches that have not been written to a segment yet.
     Undrained,
-    /// Drained batches that are kept for those who read the end of a log.
+    /// Drained batches cached for consumers that read near the end of a log.
     TailCache,
-    /// What partitions remember of their producers.
+    /// Per-partition state of idempotent and transactional producers.
     Producers,
-    /// Partitions of fetch sessions.
+    /// Per-partition state of incremental fetch sessions.
     FetchSessions,
-    /// Partitions of share sessions.
+    /// Per-partition state of share sessions.
     ShareSessions,
-    /// Requests that wait for news, for each partition that they wait for.
+    /// Requests waiting for new records, charged for each partition that they wait on.
     Waiters,
     /// Groups, their members and their offsets, and the states of share partitions.
     Groups,
@@ -50,20 +53,20 @@ pub enum Class {
     Transactions,
     /// Indexes of sealed segments that are kept open for reading.
     Indexes,
-    /// Requests that name very much, while they are read, and answers of unknown length, while they are worked out.
+    /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
     Replies,
-    /// Partitions, for what each takes when it is idle.
+    /// The fixed overhead of each partition, as measured when idle.
     Partitions,
-    /// Keys of the log that is being compacted.
+    /// The offset map of the log that is being compacted.
     Compaction,
-    /// Indexes of segments that are open for more batches.
+    /// Indexes of active segments that are open for writing.
     OpenSegments,
-    /// Connections, for what each takes when it is idle.
+    /// The fixed overhead of each connection, as measured when idle.
     Connections,
 }
 
 impl Class {
-    /// All classes, in the order of their numbers.
+    /// All classes, in discriminant order.
     pub const ALL: [Class; 20] = [
         Class::ReceivedSmall,
         Class::Received,
@@ -91,84 +94,86 @@ impl Class {
         self as usize
     }
 
-    /// Whether it is of states that clients rely on and that nothing can be evicted from, or of work that needs much for a
-    /// while. Such a class may grow into the share of the tail cache, which only costs speed.
+    /// Returns true if the class may grow into the tail cache's share, which costs only performance. These classes hold
+    /// state that cannot be evicted, or need a lot of memory temporarily.
     fn is_of_states(self) -> bool {
         matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
     }
 }
 
-/// A core's memory is dealt out to its classes in so many shares.
+/// The number of equal shares into which a core's memory is divided.
 const ACCOUNT_SHARES_IN_ALL: u64 = 64;
 
-/// How many of them a class has; what remains is the pool's of buffers that nobody uses, see [`crate::limits::POOL_SHARE`].
+/// Returns the number of shares assigned to `class`. The unassigned shares go to the pool of idle buffers; see
+/// [`crate::limits::POOL_SHARE`].
 const fn account_shares(class: Class) -> u64 {
     match class {
-        // In a core's least memory sixteen requests of 64 KiB, or thousands of ordinary heartbeats.
+        // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
         Class::ReceivedSmall => 2,
-        // What ordinary producers have on its way.
+        // In-flight requests of ordinary producers.
         Class::Received => 5,
-        // As much again, so that clients that send large requests slowly hold up one another alone.
+        // The same amount again, so that slow senders of large requests block only each other.
         Class::ReceivedLarge => 5,
-        // Those who do not read theirs hold up their like only.
+        // Separate, so that clients that do not read their responses block only responses of the same class.
         Class::AnswersSmall => 2,
-        // Consumers that lag read runs of a MiB; more in memory does not make disks faster.
+        // Lagging consumers read 1 MiB at a time; buffering more does not make the disks faster.
         Class::Answers => 8,
-        // Logs are drained from 512 KiB on, so that hundreds of busy ones find room with a GiB.
+        // A log is drained at 512 KiB, so with 1 GiB per core this fits hundreds of busy logs.
         Class::Undrained => 10,
-        // What is left; and see IDLE_PART_OF_TAILS.
+        // The remaining shares; see also `TAIL_IDLE_MEMORY_DIVISOR`.
         Class::TailCache => 11,
-        // See PRODUCER_BYTES: a GiB for a core remembers 167 000.
+        // 167,000 producers with 1 GiB per core; see `PRODUCER_BYTES`.
         Class::Producers => 4,
-        // See FETCH_SESSION_PARTITION_BYTES: a GiB for a core has 60 000 partitions.
+        // 60,000 partitions with 1 GiB per core; see `FETCH_SESSION_PARTITION_BYTES`.
         Class::FetchSessions => 1,
-        // They keep less for a partition.
+        // Share sessions need less per partition than fetch sessions.
         Class::ShareSessions => 1,
-        // See WAITER_BYTES: a GiB for a core has 160 000 partitions that are waited for.
+        // About 75,000 awaited partitions with 1 GiB per core; see `WAITER_BYTES`.
         Class::Waiters => 2,
-        // Members with their subscriptions, and offsets: a GiB for a core has 300 000 of these.
+        // Members, subscriptions and committed offsets: 300,000 offsets with 1 GiB per core.
         Class::Groups => 4,
-        // See TRANSACTIONAL_ID_BYTES: a GiB for a core has some 80 000 ids.
+        // About 80,000 ids with 1 GiB per core; see `TRANSACTIONAL_ID_BYTES`.
         Class::Transactions => 3,
-        // A GiB for a core has those of some twenty full segments of a GiB, and thousands of small ones.
+        // With 1 GiB per core: the indexes of about twenty 1 GiB segments, or of thousands of small ones.
         Class::Indexes => 1,
-        // One at a time of those that need more; the rest of it is soon an answer or a waiter.
+        // Requests that need more run one at a time; the memory soon moves to a response or to the purgatory.
         Class::Replies => 1,
-        // They take the tail cache's, all of it if need be.
+        // These borrow from the tail cache's share, all of it if necessary.
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
-        // It is for a moment, or for clients that are about to be cut off: see `Accounts::new`.
+        // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::AnswersWaiting => 0,
     }
 }
 
-/// What the partitions of a core with so much memory may take.
+/// Returns the bytes available for partition overhead on a core with `memory_bytes`.
 fn bytes_for_partitions(memory_bytes: u64) -> usize {
     let shares = account_shares(Class::TailCache);
     (memory_bytes.max(LEAST_MEMORY_PER_CORE) / ACCOUNT_SHARES_IN_ALL * shares) as usize
 }
 
-/// How many partitions a broker has memory for, whose cores have `memory_bytes` each.
+/// Returns the maximum number of partitions for a broker with `cores` cores of `memory_bytes` each.
 pub(crate) fn most_partitions(memory_bytes: u64, cores: usize) -> usize {
     bytes_for_partitions(memory_bytes) * cores / PARTITION_BYTES
 }
 
-/// How many connections a core has memory for that may use `memory_bytes`: with half of it, for most of what other classes may take
-/// is idle while so many are open.
+/// Returns the maximum number of connections for a core with `memory_bytes`. Connections may use half of the memory,
+/// because with that many open, most other classes are largely unused.
 pub fn most_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
     memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize / 2 / connection_bytes
 }
 
-/// What configs, ACLs, quotas and credentials may take of a broker whose cores have `memory_bytes` each.
+/// Returns the memory limit for configs, ACLs, quotas and credentials on a broker with `cores` cores of `memory_bytes`
+/// each.
 pub(crate) fn most_setting_bytes(memory_bytes: u64, cores: usize) -> usize {
     (memory_bytes.max(LEAST_MEMORY_PER_CORE) / SETTINGS_PART) as usize * cores
 }
 
-/// What a broker needs in all for so many partitions, in bytes.
+/// Returns the total memory that a broker needs to host `partitions` partitions, in bytes.
 pub(crate) fn memory_for_partitions(partitions: usize) -> u64 {
     partitions as u64 * PARTITION_BYTES as u64 * ACCOUNT_SHARES_IN_ALL / account_shares(Class::TailCache)
 }
 
-/// The accounts of one core. Clones share them.
+/// One core's memory limits and usage, by class. Clones share the same budget.
 #[derive(Clone)]
 pub struct Accounts(Rc<[Account; Class::ALL.len()]>);
 
@@ -176,27 +181,28 @@ pub struct Accounts(Rc<[Account; Class::ALL.len()]>);
 struct Account {
     limit: usize,
     used: Cell<usize>,
-    /// Reservations that hold anything.
+    /// The number of non-empty reservations.
     holders: Cell<usize>,
-    /// Those who wait for room.
+    /// The reservations waiting for memory.
     queue: Queue,
-    /// Whether it is somebody's turn.
+    /// True while a reservation holds the overdraft, the exclusive right to exceed the limit.
     turn: Cell<bool>,
-    /// Bytes that its holder has.
+    /// The size of the reservation that holds the overdraft, in bytes.
     in_turn: Cell<usize>,
 }
 
 impl Accounts {
-    /// The accounts of a core that may use `memory_bytes` in all; with less than [`LEAST_MEMORY_PER_CORE`] only what logs
-    /// hold gets smaller.
+    /// Creates the budget of a core that may use `memory_bytes` in total. Below [`MIN_MEMORY_PER_CORE`], only the tail
+    /// cache and undrained limits shrink further.
     pub fn new(memory_bytes: u64) -> Accounts {
         let limits = Class::ALL.map(|class| {
             let memory = match class {
                 Class::TailCache | Class::Undrained => memory_bytes,
                 Class::Partitions => return bytes_for_partitions(memory_bytes),
-                // There are as many of them as all cores together have memory for, and they may end unevenly.
+                // Connections are limited across all cores together, and closing them can leave the cores unevenly
+                // loaded.
                 Class::Connections => return memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize,
-                // All members of a group are answered at once, and what they are told fits the memory of groups twice.
+                // All members of a group get their responses at once, and these fit in twice the memory for groups.
                 Class::AnswersWaiting => return memory_bytes.max(LEAST_MEMORY_PER_CORE) as usize / 8,
                 _ => memory_bytes.max(LEAST_MEMORY_PER_CORE),
             };
@@ -209,7 +215,7 @@ impl Accounts {
         Accounts(Rc::new(limits.map(|limit| Account { limit, ..Account::default() })))
     }
 
-    /// The most bytes that the class may hold.
+    /// Returns the class's current limit in bytes, adjusted for memory borrowed from the tail cache's share.
     pub fn limit(&self, class: Class) -> usize {
         let own = self.of(class).limit;
         match class {
@@ -219,31 +225,31 @@ impl Accounts {
         }
     }
 
-    /// What partitions, connections and states hold of the tail cache's share, but for those of class `other`.
+    /// Returns the bytes that other classes have borrowed from the tail cache's share, not counting class `excluded`.
     fn lent(&self, other: Option<Class>) -> usize {
         let states = Class::ALL.into_iter().filter(|class| class.is_of_states() && Some(*class) != other);
         let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
-        // While there are so many connections most of what other classes may have is idle.
+        // Capped at half: with that many connections, most other classes are largely unused.
         let of_connections = self.used(Class::Connections).min(self.of(Class::TailCache).limit / 2);
         self.used(Class::Partitions) + of_connections + of_states
     }
 
-    /// Bytes that the class holds now.
+    /// Returns the bytes currently reserved in `class`.
     pub fn used(&self, class: Class) -> usize {
         self.of(class).used.get()
     }
 
-    /// How many reservations of the class hold anything.
+    /// Returns the number of non-empty reservations in `class`.
     pub fn holders(&self, class: Class) -> usize {
         self.of(class).holders.get()
     }
 
-    /// Bytes that may still be reserved.
+    /// Returns the bytes that can still be reserved in `class`.
     pub fn left(&self, class: Class) -> usize {
         self.limit(class).saturating_sub(self.used(class))
     }
 
-    /// Bytes of their own shares that the classes other than those of logs do not hold.
+    /// Returns the unused bytes in the shares of all classes other than the tail cache and undrained batches.
     pub(crate) fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
             !matches!(
@@ -255,28 +261,29 @@ impl Accounts {
         others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()
     }
 
-    /// Bytes that all classes hold now.
+    /// Returns the bytes currently reserved in all classes.
     pub fn total(&self) -> usize {
         Class::ALL.iter().map(|class| self.used(*class)).sum()
     }
 
-    /// Whether somebody waits for room.
+    /// Returns true if any reservation is waiting for memory in `class`.
     pub fn is_short(&self, class: Class) -> bool {
         !self.of(class).queue.is_empty()
     }
 
-    /// Classes that hold more than they may: none, but for what [`Reservation::hold`] took on.
+    /// Returns the classes that exceed their limit beyond the permitted exceptions. Only [`Reservation::force_resize`]
+    /// can cause that.
     pub fn exceeded(&self) -> Vec<Class> {
         Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
     }
 
-    /// Reserves `bytes`, if there is room.
+    /// Reserves `bytes` in `class`, or returns `None` if that would require waiting.
     pub fn try_reserve(&self, class: Class, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.nothing(class);
         reservation.try_grow(bytes).then_some(reservation)
     }
 
-    /// Reserves `bytes`, waiting for room.
+    /// Reserves `bytes` in `class`, waiting until they are available.
     #[cfg(test)]
     pub(crate) async fn reserve(&self, class: Class, bytes: usize) -> Reservation {
         let mut reservation = self.nothing(class);
@@ -284,7 +291,7 @@ impl Accounts {
         reservation
     }
 
-    /// A reservation of nothing, to be grown.
+    /// Returns a reservation of zero bytes in `class`, to be grown later.
     pub fn nothing(&self, class: Class) -> Reservation {
         Reservation { accounts: self.clone(), class, bytes: 0, has_turn: false }
     }
@@ -300,7 +307,7 @@ impl Account {
         self.used.get() - in_turn <= limit || self.holders.get() - usize::from(in_turn > 0) <= 1
     }
 
-    /// Calls those who wait and for whom there is room.
+    /// Wakes the waiters whose requests can now be satisfied.
     fn call(&self) {
         if !self.queue.is_empty() {
             self.queue.call(Room {
@@ -313,7 +320,7 @@ impl Account {
     }
 }
 
-/// A wait, until dropped: it may be given up.
+/// An entry in a class's wait queue. Dropping it leaves the queue, so a wait can be cancelled.
 struct Wait<'a> {
     account: &'a Account,
     place: Place,
@@ -322,39 +329,40 @@ struct Wait<'a> {
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
         if self.account.queue.leave(self.place) {
-            // The room that it was called for may be there for others.
+            // The memory offered to this waiter may now be available to others.
             self.account.call();
         }
     }
 }
 
-/// Bytes of a class that are reserved, until dropped.
+/// Bytes reserved in one memory class. They are released on drop.
 pub struct Reservation {
     accounts: Accounts,
     class: Class,
     bytes: usize,
-    /// Whether its turn has come: then until it is dropped, or has shrunk to what there is room for.
+    /// True while this reservation may exceed the class's limit. Ends on drop, or when it shrinks and the class is
+    /// within its limit again.
     has_turn: bool,
 }
 
 impl Reservation {
-    /// What it is for.
+    /// Returns the memory class that the reservation is charged to.
     pub fn class(&self) -> Class {
         self.class
     }
 
-    /// How many bytes it holds.
+    /// Returns the number of bytes reserved.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether it holds any bytes of that class.
+    /// Returns true if the reservation is non-empty and belongs to `class`.
     pub fn holds(&self, class: Class) -> bool {
         self.class == class && self.bytes > 0
     }
 
-    /// Adds `more` bytes if there is room, or if nobody else holds any, or if its turn has come. Who holds nothing yet does
-    /// not overtake those who wait.
+    /// Tries to reserve `more` bytes without waiting. Succeeds if they fit, if no other reservation holds memory in the
+    /// class, or if this one holds the overdraft. An empty reservation does not overtake waiters.
     pub fn try_grow(&mut self, more: usize) -> bool {
         let overtakes = self.bytes == 0 && more > 0 && self.accounts.is_short(self.class);
         !overtakes && self.grow_now(more)
@@ -372,14 +380,15 @@ impl Reservation {
         may_grow
     }
 
-    /// Adds `more` bytes, waiting for room.
+    /// Reserves `more` bytes, waiting until they are available.
     pub async fn grow(&mut self, more: usize) {
         self.wait(more, false).await;
     }
 
-    /// Adds `more` bytes, waiting for room or for its turn: it has room then, whatever others hold. It is the turn of
-    /// one at a time, until its reservation is dropped. Those who take what they need in pieces would otherwise each
-    /// wait for what the others have.
+    /// Reserves `more` bytes, waiting until they are available or this reservation gets the overdraft.
+    ///
+    /// The overdraft lets one reservation per class at a time exceed the limit. Without it, reservations that grow in
+    /// steps could deadlock, each waiting for the others' memory.
     pub async fn grow_in_turn(&mut self, more: usize) {
         self.wait(more, true).await;
     }
@@ -399,7 +408,7 @@ impl Reservation {
                 return Poll::Ready(());
             }
             if account.queue.wait(wait.place, cx.waker()) {
-                // Another one was faster. Those after may need less.
+                // Another reservation took the memory first. Later waiters may need less.
                 account.call();
             }
             Poll::Pending
@@ -417,20 +426,20 @@ impl Reservation {
         true
     }
 
-    /// Gives back all but `bytes`. If there is room for it then, its turn is over.
+    /// Shrinks the reservation to `bytes`. Releases the overdraft if the class is then within its limit.
     ///
     /// # Panics
-    /// If it holds fewer.
+    /// If the reservation holds fewer than `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
-        assert!(bytes <= self.bytes, "a reservation does not shrink from {} to {bytes}", self.bytes);
+        assert!(bytes <= self.bytes, "cannot shrink a reservation of {} bytes to {bytes}", self.bytes);
         self.resize(bytes);
         if self.has_turn && self.accounts.used(self.class) <= self.accounts.limit(self.class) {
             self.end_turn();
         }
     }
 
-    /// Makes it hold `bytes`, room or not: for memory that is there already, by whoever has made room before or
-    /// makes it right after.
+    /// Sets the reservation to `bytes`, ignoring the limit. For memory that is already allocated; the caller must free
+    /// capacity beforehand or immediately afterwards.
     pub fn hold(&mut self, bytes: usize) {
         self.resize(bytes);
     }
@@ -445,10 +454,10 @@ impl Reservation {
 
     fn resize(&mut self, bytes: usize) {
         let account = self.accounts.of(self.class);
-        let others = account.used.get().checked_sub(self.bytes).expect("what is given back was taken");
+        let others = account.used.get().checked_sub(self.bytes).expect("a reservation's bytes are included in its class's usage");
         account.used.set(others + bytes);
         let holders = account.holders.get() + usize::from(bytes > 0);
-        account.holders.set(holders.checked_sub(usize::from(self.bytes > 0)).expect("a holder is counted"));
+        account.holders.set(holders.checked_sub(usize::from(self.bytes > 0)).expect("a non-empty reservation is included in its class's holder count"));
         if self.has_turn {
             account.in_turn.set(bytes);
         }
@@ -498,9 +507,9 @@ mod tests {
         let limits = own.map(|class| accounts.of(class).limit as u64).sum::<u64>();
         assert_eq!(limits + memory / POOL_SHARE, memory);
         assert!(Class::ALL.iter().enumerate().all(|(index, class)| class.index() == index));
-        let all = accounts.try_reserve(Class::Producers, accounts.limit(Class::Producers)).expect("there is room");
+        let all = accounts.try_reserve(Class::Producers, accounts.limit(Class::Producers)).expect("there is enough capacity");
         assert!(accounts.try_reserve(Class::Producers, 1).is_none());
-        let other = accounts.try_reserve(Class::Groups, 1).expect("another class has room");
+        let other = accounts.try_reserve(Class::Groups, 1).expect("another class has capacity");
         assert_eq!(accounts.total(), all.bytes() + other.bytes());
         assert!(Accounts::new(1).limit(Class::Received) > 0);
         assert_eq!(Accounts::new(1).limit(Class::TailCache), 0);
@@ -510,11 +519,11 @@ mod tests {
     fn states_take_the_room_of_the_tail_cache_when_theirs_is_spent() {
         let accounts = accounts();
         assert_eq!((accounts.limit(Class::Groups), accounts.limit(Class::TailCache)), (200, 100));
-        let mut groups = accounts.try_reserve(Class::Groups, 100).expect("its own share");
+        let mut groups = accounts.try_reserve(Class::Groups, 100).expect("the class's own share is available");
         assert_eq!((accounts.limit(Class::Transactions), accounts.limit(Class::TailCache)), (200, 100));
         assert!(groups.try_grow(70));
         assert_eq!((accounts.limit(Class::Transactions), accounts.limit(Class::TailCache)), (130, 30));
-        let ids = accounts.try_reserve(Class::Transactions, 130).expect("what is left of it");
+        let ids = accounts.try_reserve(Class::Transactions, 130).expect("the rest of the tail cache's share is available");
         assert_eq!((accounts.left(Class::Groups), accounts.limit(Class::TailCache)), (0, 0));
         assert!(accounts.exceeded().is_empty());
         drop((groups, ids));
@@ -526,20 +535,20 @@ mod tests {
         let accounts = accounts();
         let others = Class::ALL.len() - 5;
         assert_eq!(accounts.idle_bytes(), 100 * others);
-        let _held = accounts.try_reserve(Class::Answers, 60).expect("there is room");
+        let _held = accounts.try_reserve(Class::Answers, 60).expect("there is enough capacity");
         let mut more = accounts.nothing(Class::Groups);
         more.hold(150);
         assert_eq!(accounts.idle_bytes(), 100 * others - 160);
-        let _of_logs = accounts.try_reserve(Class::Undrained, 50).expect("there is room");
+        let _of_logs = accounts.try_reserve(Class::Undrained, 50).expect("there is enough capacity");
         assert_eq!(accounts.idle_bytes(), 100 * others - 160);
     }
 
     #[test]
     fn what_is_held_stays_within_the_limit() {
         let accounts = accounts();
-        let first = accounts.try_reserve(CLASS, 60).expect("there is room");
+        let first = accounts.try_reserve(CLASS, 60).expect("there is enough capacity");
         assert!(accounts.try_reserve(CLASS, 41).is_none());
-        let second = accounts.try_reserve(CLASS, 40).expect("there is room");
+        let second = accounts.try_reserve(CLASS, 40).expect("there is enough capacity");
         drop(first);
         assert!(accounts.try_reserve(CLASS, 61).is_none());
         drop(second);
@@ -549,10 +558,10 @@ mod tests {
     #[test]
     fn one_larger_than_all_goes_alone() {
         let accounts = accounts();
-        let small = accounts.try_reserve(CLASS, 1).expect("there is room");
+        let small = accounts.try_reserve(CLASS, 1).expect("there is enough capacity");
         assert!(accounts.try_reserve(CLASS, 1000).is_none());
         drop(small);
-        let mut large = accounts.try_reserve(CLASS, 50).expect("there is room");
+        let mut large = accounts.try_reserve(CLASS, 50).expect("there is enough capacity");
         assert!(large.try_grow(950));
         assert!(accounts.try_reserve(CLASS, 1).is_none());
         assert!(accounts.exceeded().is_empty());
@@ -566,13 +575,13 @@ mod tests {
             futures_lite::future::block_on(futures_lite::future::poll_once(future)).is_some()
         };
         let accounts = accounts();
-        let mut first = accounts.try_reserve(CLASS, 50).expect("there is room");
-        let mut second = accounts.try_reserve(CLASS, 50).expect("there is room");
+        let mut first = accounts.try_reserve(CLASS, 50).expect("there is enough capacity");
+        let mut second = accounts.try_reserve(CLASS, 50).expect("there is enough capacity");
         futures_lite::future::block_on(first.grow_in_turn(30));
         futures_lite::future::block_on(first.grow_in_turn(30));
         assert!(accounts.exceeded().is_empty());
         let mut wait: std::pin::Pin<Box<dyn Future<Output = ()> + '_>> = Box::pin(second.grow_in_turn(70));
-        assert!(!poll(&mut wait), "it is the turn of the first");
+        assert!(!poll(&mut wait), "the first reservation holds the overdraft");
         drop(first);
         assert!(poll(&mut wait));
         drop(wait);
@@ -597,7 +606,7 @@ mod tests {
     #[test]
     fn who_waits_is_counted_until_there_is_room_or_the_wait_is_given_up() {
         let accounts = accounts();
-        let first = accounts.try_reserve(CLASS, 100).expect("there is room");
+        let first = accounts.try_reserve(CLASS, 100).expect("there is enough capacity");
         let mut wait = Box::pin(accounts.reserve(CLASS, 1));
         assert!(futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait)).is_none());
         assert!(accounts.is_short(CLASS));
@@ -616,15 +625,15 @@ mod tests {
     #[test]
     fn newcomers_do_not_overtake_and_who_holds_a_part_goes_first() {
         let accounts = accounts();
-        let [mut half, other] = [50, 50].map(|bytes| accounts.try_reserve(CLASS, bytes).expect("there is room"));
+        let [mut half, other] = [50, 50].map(|bytes| accounts.try_reserve(CLASS, bytes).expect("there is enough capacity"));
         let woken: [_; 3] = std::array::from_fn(|_| Arc::new(Woken::default()));
         let (mut first, mut second) = (Box::pin(accounts.reserve(CLASS, 30)), Box::pin(accounts.reserve(CLASS, 30)));
         assert!(poll(&mut first, &woken[0]).is_pending() && poll(&mut second, &woken[1]).is_pending());
         let mut more = Box::pin(half.grow(30));
         assert!(poll(&mut more, &woken[2]).is_pending());
         drop(other);
-        assert!(accounts.try_reserve(CLASS, 10).is_none(), "others wait");
-        assert!(poll(&mut second, &woken[1]).is_pending(), "it is not its turn, though there is room");
+        assert!(accounts.try_reserve(CLASS, 10).is_none(), "a new reservation does not overtake waiters");
+        assert!(poll(&mut second, &woken[1]).is_pending(), "the freed memory goes to a waiter with higher priority");
         assert!(poll(&mut more, &woken[2]).is_ready());
         drop(more);
         assert_eq!((half.bytes(), woken.map(|woken| woken.0.load(Ordering::Relaxed))), (80, [0, 0, 1]));
@@ -632,7 +641,7 @@ mod tests {
         assert!(poll(&mut first, &Arc::default()).is_ready() && poll(&mut second, &Arc::default()).is_ready());
     }
 
-    /// Counts how often its task is woken.
+    /// A waker that counts its wakeups.
     #[derive(Default)]
     struct Woken(AtomicUsize);
 
@@ -649,7 +658,7 @@ mod tests {
     #[test]
     fn as_many_are_woken_as_there_is_room_for_in_their_order() {
         let accounts = accounts();
-        let mut held: Vec<_> = (0..10).map(|_| accounts.try_reserve(CLASS, 10).expect("there is room")).collect();
+        let mut held: Vec<_> = (0..10).map(|_| accounts.try_reserve(CLASS, 10).expect("there is enough capacity")).collect();
         let woken: Vec<_> = (0..1000).map(|_| Arc::new(Woken::default())).collect();
         let mut waits: Vec<_> = woken.iter().map(|_| Box::pin(accounts.reserve(CLASS, 10))).collect();
         assert!(waits.iter_mut().zip(&woken).all(|(wait, woken)| poll(wait, woken).is_pending()));
@@ -657,7 +666,7 @@ mod tests {
         held.truncate(8);
         let now = count();
         assert_eq!((now.iter().sum::<usize>(), &now[..2]), (2, &[1, 1][..]));
-        // A waiter that was woken gives up, and another one has its part of the room.
+        // A woken waiter is cancelled, so its memory goes to the next waiter.
         drop(waits.remove(0));
         assert_eq!(count()[2], 1);
         let taken = [poll(&mut waits[0], &woken[1]), poll(&mut waits[1], &woken[2])];
@@ -668,20 +677,20 @@ mod tests {
     #[test]
     fn who_needs_little_is_woken_after_who_needs_much_and_turns_come_one_by_one() {
         let accounts = accounts();
-        let (first, second) = (accounts.try_reserve(CLASS, 50).expect("room"), accounts.try_reserve(CLASS, 50));
+        let (first, second) = (accounts.try_reserve(CLASS, 50).expect("there is enough capacity"), accounts.try_reserve(CLASS, 50));
         let woken: [_; 4] = std::array::from_fn(|_| Arc::new(Woken::default()));
         let mut reservations: [_; 4] = std::array::from_fn(|_| accounts.nothing(CLASS));
         let [large, small, patient, next] = &mut reservations;
         let (mut large, mut small) = (Box::pin(large.grow(80)), Box::pin(small.grow(20)));
         assert!(poll(&mut large, &woken[0]).is_pending() && poll(&mut small, &woken[1]).is_pending());
         let mut patient = Box::pin(patient.grow_in_turn(90));
-        assert!(poll(&mut patient, &woken[2]).is_ready(), "its turn has come");
+        assert!(poll(&mut patient, &woken[2]).is_ready(), "the reservation gets the overdraft");
         drop(patient);
         let mut next = Box::pin(next.grow_in_turn(90));
         assert!(poll(&mut next, &woken[3]).is_pending());
         drop((first, second));
         let count = || woken.iter().map(|woken| woken.0.swap(0, Ordering::Relaxed)).collect::<Vec<_>>();
-        assert_eq!(count(), [0, 0, 0, 0], "it has more than was given back");
+        assert_eq!(count(), [0, 0, 0, 0], "the overdraft holder leaves too little memory for any waiter");
         drop((large, small, next));
         assert!(!accounts.is_short(CLASS));
     }

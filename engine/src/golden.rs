@@ -1,14 +1,15 @@
-//! Golden text: what a machine answers to a script, in a file that a person reads, as etcd/raft's testdata.
+//! Golden-file tests: a state machine's responses to a script, stored as readable text in the style of etcd/raft's
+//! testdata.
 //!
-//! A file holds cases, with an empty line between them: comments, lines of input, `----`, and what came of them. When
-//! something else comes the test shows the whole new text, to be read before it replaces the old one.
+//! A file holds cases separated by empty lines. Each has comments, input lines, `----`, and the expected output. On a
+//! mismatch the test prints the complete new text, to be reviewed before it replaces the old.
 
 use std::fmt::Write;
 
-/// Runs the cases of a text in their order. `answer` gives the lines that come of one line of input.
+/// Runs the cases in `expected` in order. `respond` returns the output lines for one input line.
 ///
 /// # Panics
-/// If anything else comes of the input than the text says.
+/// If the output differs from `expected`.
 pub(crate) fn check(wanted: &str, mut answer: impl FnMut(&str) -> Vec<String>) {
     let mut said = Vec::new();
     for case in wanted.trim_end().split("\n\n") {
@@ -16,11 +17,12 @@ pub(crate) fn check(wanted: &str, mut answer: impl FnMut(&str) -> Vec<String>) {
         let mut text = format!("{input}\n----");
         let asked = input.lines().filter(|line| !line.starts_with('#'));
         for line in asked.flat_map(&mut answer) {
-            write!(text, "\n{line}").expect("a string takes all");
+            write!(text, "\n{line}").expect("writing to a String cannot fail");
         }
         said.push(text);
     }
     let said = said.join("\n\n") + "\n";
     let other = (1..).zip(said.lines().zip(wanted.lines())).find(|(_, (said, wanted))| said != wanted);
-    assert!(said == wanted, "another text, first (line, (now, before)): {other:?}; now it is\n{said}");
+    assert!(said == wanted, "output differs from the golden file; first difference (line, (actual, expected)): {other:?}; full \
+         output:\n{said}");
 }

@@ -1,10 +1,19 @@
-//! Corelog's engine: all that is deterministic once it is given an [`io::Io`].
+//! Corelog's storage and replication engine. All of it is deterministic given an [`io::Io`], so it can run in a
+//! simulator.
 //!
-//! Read in this order: [`io`] is the seam to the world, [`accounts`] a core's memory, [`record`] and [`protocol`] know bytes, [`log`] keeps
-//! them, [`metadata`] is what the cluster is, [`controller`] decides how it changes, [`coordinator`] what becomes of groups,
-//! [`shard`] is one core's loop over its partitions. Between nodes, [`link`] carries what [`quorum`] and [`replication`] say.
+//! Suggested reading order:
+//!
+//! - [`io`]: the interface to disks, the network, time and randomness.
+//! - [`memory`]: each core's memory budget.
+//! - [`record`] and [`protocol`]: Kafka's record batch format and wire protocol.
+//! - [`log`]: durable storage of partitions.
+//! - [`metadata`]: the cluster's state, which the [`controller`] changes.
+//! - [`coordinator`]: group and transaction coordination.
+//! - [`shard`]: one core's event loop over its partitions.
+//! - [`link`]: connections between nodes, used by the metadata [`quorum`] and by partition [`replication`].
 
-/// Whether a planted bug is on; always false, and gone from the code, without the feature `planted`.
+/// Evaluates to true if the named planted bug, a deliberate fault that tests must detect, is enabled. Without the
+/// `planted` feature it is the constant `false`.
 #[cfg(feature = "planted")]
 macro_rules! planted {
     ($bug:ident) => {

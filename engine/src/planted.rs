@@ -1,351 +1,378 @@
-//! Bugs put in on purpose, so that the simulator can show that it would find them.
+//! Planted bugs: deliberate defects that verify that the simulation tests would detect them.
 //!
-//! Compiled only under the feature `planted`, which only the simulator's tests enable; the broker's binary
-//! holds nothing of it. One bug at a time is on, for the current thread.
+//! This module is compiled only with the `planted` feature, which only those tests enable, so the broker binary
+//! contains none of it. At most one bug is enabled at a time, per thread.
 
 use std::cell::Cell;
 
-/// A bug that can be switched on.
+/// A deliberate defect that a test can enable. Each variant describes the incorrect behaviour. Names in parentheses
+/// refer to the equivalent bug in a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A group counts as durable when its write was submitted.
+    /// A journal commit group is treated as durable as soon as its write is submitted.
     AcknowledgeBeforeFlush,
-    /// The first pattern that allows something settles it, before others are asked whether they deny it.
+    /// The first matching allow ACL grants access before deny ACLs on other patterns are checked.
     DenyAfterAllow,
-    /// What a client was once allowed it stays allowed, whatever becomes of the ACLs.
+    /// A client stays authorized for an operation after the ACLs change.
     DecisionOutlivesChange,
-    /// A delegation token that has expired is taken.
+    /// An expired delegation token is accepted.
     TokenAfterExpiry,
-    /// A client whose re-authentication has failed goes on as who it was.
+    /// A client keeps its principal after failing re-authentication.
     IdentityOutlivesFailure,
-    /// A follower goes on over a range from which the leader has removed tombstones (`catch-up-across` of the model `compaction`).
+    /// A follower catches up across a range from which the leader has removed tombstones (`catch-up-across` in the
+    /// `compaction` model).
     CatchUpPastTombstones,
-    /// An append begins with its first batch, and not where the last one has ended (`frame-by-base`).
+    /// A replicated append starts at its first batch's offset instead of where the previous append ended
+    /// (`frame-by-base`).
     AppendByBase,
-    /// A rebuild's later appends are judged as a catch-up (`restart-as-proposed`).
+    /// While a replica is rebuilt from scratch, appends after the first are validated as an ordinary catch-up
+    /// (`restart-as-proposed`).
     RebuildAsCatchUp,
-    /// A rebuild goes on from any leader (`rebuild-mixed`).
+    /// A replica rebuild continues with a new leader regardless of that leader's compaction progress (`rebuild-mixed`).
     RebuildMixed,
-    /// Who is rebuilt does not learn which tombstones are gone (`gone-not-inherited`).
+    /// A rebuilt replica does not inherit the offset up to which its leader has removed tombstones
+    /// (`gone-not-inherited`).
     GoneNotInherited,
-    /// A rebuild that goes on as a catch-up keeps its Q (`settled-kept`).
+    /// A rebuild that continues as a catch-up keeps its `settled` offset, below which tombstones are known to be fully
+    /// applied (`settled-kept`).
     SettledKept,
-    /// A follower does not learn where its leader has holes (`holes-not-inherited`).
+    /// A follower does not inherit the offset below which its leader's log has compaction gaps (`holes-not-inherited`).
     HolesNotInherited,
-    /// Appends carry Q in the place of H (`holes-as-settled`).
+    /// Replicated appends understate how far compaction gaps extend, by carrying the `settled` offset instead
+    /// (`holes-as-settled`).
     HolesAsSettled,
-    /// A follower shows records before it has all that has replaced those that it lacks (`serve-below-holes`).
+    /// A follower serves a compacted range before it has the newer records that superseded the removed ones
+    /// (`serve-below-holes`).
     ServesBelowHoles,
-    /// Or compacts them (`clean-below-holes`).
+    /// A follower compacts a range before it has the newer records that superseded those its leader removed
+    /// (`clean-below-holes`).
     CleansBelowHoles,
-    /// A transaction is open until its marker is seen (`transactions-stay-open`).
+    /// A replica keeps a transaction open until it sees the marker, even if the leader has compacted the marker away
+    /// (`transactions-stay-open`).
     TransactionsStayOpen,
-    /// A follower is asked into the ISR wherever its log ends (`expand-behind-source`).
+    /// A leader proposes adding a follower to the ISR regardless of its log end offset (`expand-behind-source`).
     ExpandBehindAll,
-    /// A follower whose journal has lost records goes on behind them (`ack-past-hole`, `hole-matches-any` of the model `replication`).
+    /// A follower whose journal has lost records keeps acknowledging later ones (`ack-past-hole` and `hole-matches-any`
+    /// in the `replication` model).
     AckPastHole,
-    /// A hole is filled with batches of any epoch (`repair-any-epoch` of the model `replication`).
+    /// Lost records are repaired with batches from any leader epoch (`repair-any-epoch` in the `replication` model).
     RepairAnyEpoch,
-    /// A follower takes batches before the bounds that come with them are durable (K5, K7).
+    /// A follower appends batches before the accompanying compaction offsets are durable (compaction K5, K7: a replica
+    /// inherits its leader's tombstone and gap offsets).
     BoundsNotCheckpointed,
-    /// A batch with the sequence of one in a transaction that has ended is answered as its repetition.
+    /// A batch that reuses a sequence number from a completed transaction is acknowledged as a duplicate.
     RepeatsEndedTransaction,
-    /// A coordinator tells a producer that it has no transaction, without proof that it still is the coordinator.
+    /// A transaction coordinator reports that a producer has no transaction, without verifying that it is still the
+    /// coordinator.
     DeposedCoordinatorRefuses,
-    /// Keep-alives that have waited while the process stood still count as if they were new.
+    /// Keep-alives that were queued while the process was paused are treated as fresh.
     WaitingKeepAliveCounts,
-    /// A compacted replica goes on with its log after an unclean election (K10).
+    /// A replica keeps its compacted log after an unclean leader election (compaction K10: it must restart with an
+    /// empty log).
     HolesKeptAcrossUnclean,
-    /// acks=all is answered when the leader has the batch.
+    /// An acks=all request is acknowledged as soon as the leader has the batch.
     AcknowledgesAlone,
-    /// A request that is sent to the controller again is decided again.
+    /// The controller executes a retried request a second time.
     AskedTwice,
-    /// A group is written without its flush.
+    /// A journal commit group is written without being flushed.
     WriteWithoutFlush,
-    /// A group counts as durable although one before it is not.
+    /// A journal commit group is treated as durable although an earlier one is not.
     AcknowledgePastGap,
-    /// Groups of an earlier use of a file are accepted at recovery.
+    /// Recovery accepts stale commit groups from a previous use of a recycled journal file.
     NoIncarnationGuard,
-    /// Groups and runs are believed without their checksum.
+    /// Recovery does not verify the checksums of commit groups and segment ranges.
     NoCrcAtRecovery,
-    /// A failed durable write is tried again, and its success believed.
+    /// A failed durable write is retried, and the retry's success is trusted.
     RetryFailedFlush,
-    /// Recovery stops at a corrupt group as if it were torn.
+    /// Recovery treats a corrupt commit group in the middle of the journal as a torn end and stops there.
     TruncateAtCorruptMiddle,
     /// Producer state starts empty after a restart.
     ForgetProducerState,
-    /// A corrupt group's offsets are given to other records.
+    /// The offsets of a corrupt commit group are reassigned to new records.
     IgnorePreviousDirectory,
-    /// A journal file is used again before the segments that hold its bytes are flushed.
+    /// A journal file is recycled before the segments that hold its data are flushed.
     RecycleBeforeSegmentFlush,
-    /// A checkpoint names a segment end that is not flushed.
+    /// A checkpoint records a segment end that has not been flushed.
     CheckpointAheadOfFlush,
-    /// Recovery serves before what it read, and has written anew, is flushed.
+    /// The broker serves requests before the data that recovery read and rewrote is flushed.
     ServeBeforeRecoveryFlush,
-    /// Consumers see the log end.
+    /// Consumers can read up to the log end offset instead of the high watermark.
     HighWatermarkIsLogEnd,
-    /// A duplicate is answered although its original is not durable.
+    /// A duplicate batch is acknowledged before the original is durable.
     DuplicateAnsweredEarly,
-    /// The checkpoint's producer state holds batches that the checkpoint's log end cuts off.
+    /// A checkpoint's producer state includes batches beyond the checkpoint's log end offset.
     SnapshotHoldsCutOffBatch,
-    /// A producer id is answered before its block is durable.
+    /// A producer id is handed out before the allocation of its id block is durable.
     ProducerIdReused,
-    /// The journal names batches of a segment that are not flushed.
+    /// The journal references batches in a segment before they are flushed.
     ExtentBeforeSegmentFlush,
-    /// A partition of a consumer group is given to a member before another has given it up.
+    /// A partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
-    /// Offsets of a member whose generation is over are accepted.
+    /// Offset commits from a stale group generation are accepted.
     FencedGenerationCommits,
-    /// A coordinator answers before what it has decided is durable.
+    /// A coordinator responds before its state change is durable.
     CoordinatorAnswersEarly,
-    /// A partition takes a transaction marker of an epoch that has passed.
+    /// A partition accepts a transaction marker with a stale epoch.
     MarkerOfPreviousEpochAccepted,
     /// The last stable offset passes an open transaction.
     StableOffsetAheadOfOpenTransaction,
-    /// A flush that a full disk refuses forgets that the directory has new names.
+    /// After a flush fails on a full disk, the pending directory flush is forgotten.
     DirectoryForgottenAfterFullDisk,
-    /// A segment that gives up its descriptors to another is closed without a flush.
+    /// A segment that is closed to free its file descriptors is not flushed first.
     CloseWithoutFlush,
-    /// A log begins later, and its old segments go, before that is in the journal.
+    /// The log start offset advances, and old segments are deleted, before the change is in the journal.
     StartAheadOfJournal,
-    /// Compaction removes a tombstone as soon as it sees it.
+    /// Compaction removes a tombstone without waiting for its delete horizon.
     TombstoneBeforeItsHorizon,
-    /// A segment that compaction has written takes the place of others before it is flushed.
+    /// A compacted segment replaces the original segments before it is flushed.
     CompactedBeforeFlush,
-    /// The last batch of a producer goes with its records.
+    /// Compaction removes a producer's last batch entirely instead of keeping its header.
     LastOfProducerDropped,
-    /// To compaction, what a producer commits after a transaction that was aborted is aborted too.
+    /// Compaction treats a producer's committed records as aborted if they follow an aborted transaction.
     AbortOutlivesMarker,
-    /// A transaction's marker goes before its records.
+    /// Compaction removes a transaction's marker before its records.
     MarkerBeforeItsData,
-    /// Of the segments that compaction has written anew as one the first stays instead of that.
+    /// After compaction has merged several segments, the first original segment is kept instead of the merged one.
     OlderGenerationSurvives,
-    /// A reader is led to the batch after the one that has its offset.
+    /// An index lookup returns the batch after the one that contains the requested offset.
     IndexOffByOneBatch,
-    /// A log goes to another disk without what came while it was copied.
+    /// Moving a log to another disk omits the records appended during the copy.
     MoveForgetsTheLatest,
-    /// A log's copy on another disk takes its place before it is flushed.
+    /// A log's copy on another disk replaces the original before it is flushed.
     MovedBeforeFlush,
-    /// Of two directories of a log that a crash has left, a start takes the one that was moved away from.
+    /// If a crash during a move leaves two directories for a log, startup picks the old one.
     OlderDirectoryWins,
-    /// A replay takes what was written before a log was cut, as if it had not been.
+    /// Journal replay ignores a truncation and restores the truncated records.
     CutForgottenByReplay,
-    /// A cut takes the whole run of a segment in which it lies.
+    /// A truncation removes the whole checksum range that contains the truncation offset.
     CutForgetsRestOfRun,
-    /// After a cut producers are remembered as they were before.
+    /// Producer state is not rolled back after a truncation.
     CutKeepsProducers,
-    /// A checkpoint does not say of which cut its segments are (`no-cut-in-checkpoint` of the model `truncation`).
+    /// A checkpoint does not record which truncation its segments reflect (`no-cut-in-checkpoint` in the `truncation`
+    /// model).
     NoCutInCheckpoint,
-    /// A replay takes nothing that was written before the last cut (`older-cut-dropped`).
+    /// Journal replay skips everything written before the last truncation (`older-cut-dropped`).
     OlderCutDropped,
-    /// A replay takes nothing that was written before the checkpoint's cut (`checkpoint-cut-enough`).
+    /// Journal replay skips everything written before the truncation that the checkpoint records
+    /// (`checkpoint-cut-enough`).
     CheckpointCutEnough,
-    /// Appends behind a cut count as if they carried the number before it (`append-keeps-cut`).
+    /// Appends after a truncation are treated as if they had the previous truncation count (`append-keeps-cut`).
     AppendKeepsCut,
-    /// A cut whose group is destroyed does not count (`lost-cut-ignored`).
+    /// A truncation is ignored if its commit group is corrupt (`lost-cut-ignored`).
     LostCutIgnored,
-    /// A start leaves segments as the checkpoint has them, whatever was cut since (`no-cut-at-recovery`).
+    /// Recovery does not apply truncations made since the checkpoint to the segments (`no-cut-at-recovery`).
     NoCutAtRecovery,
-    /// The files of a segment are cut before the cut is in the journal (`segments-cut-early`).
+    /// Segment files are truncated before the truncation is in the journal (`segments-cut-early`).
     SegmentsCutEarly,
-    /// A cut is acted on before it is durable (`recycled-by-undurable-cut`).
+    /// A truncation takes effect before it is durable (`recycled-by-undurable-cut`).
     CutCountsBeforeDurable,
-    /// A checkpoint names a cut that its segments are not of (`checkpoint-before-cut`, `checkpoint-mixed`).
+    /// A checkpoint records a truncation that its segments do not reflect (`checkpoint-before-cut`,
+    /// `checkpoint-mixed`).
     CheckpointBeforeCut,
-    /// The journal file with a cut is used again although no checkpoint names the cut (`cut-recycled-early`).
+    /// A journal file that contains a truncation is recycled before a checkpoint records the truncation
+    /// (`cut-recycled-early`).
     CutRecycledEarly,
-    /// A log needs only the journal file with its end (`recycled-by-end`).
+    /// A log protects only the journal file that contains its end from being recycled (`recycled-by-end`).
     RecycledByEnd,
-    /// Entries of an earlier ownership are replayed (`ownership-ignored`).
+    /// Journal entries from an earlier owner epoch are replayed (`ownership-ignored`).
     OwnershipIgnored,
-    /// A log changes its journal without what is in no segment (`move-undrained`).
+    /// A log moves to another journal without the records that are not yet in a segment (`move-undrained`).
     TakenOverWithoutCopy,
-    /// What a cut takes too much of a run stands in a group of its own (`rest-apart`).
+    /// The surviving part of a truncated checksum range is journaled in a different commit group than the truncation
+    /// (`rest-apart`).
     RestApart,
-    /// A log may be cut while it is compacted (`holes-after-the-pass` of the model `compaction`).
+    /// A log can be truncated within the range that is being compacted (`holes-after-the-pass` in the `compaction`
+    /// model).
     HolesAfterThePass,
-    /// Compaction leaves out what it cannot read (`clean-over-damage`).
+    /// Compaction drops unreadable records (`clean-over-damage`).
     CleanOverDamage,
-    /// Tombstones may go before all that they delete has gone (`settled-early`).
+    /// Compaction can remove a tombstone before all the values that it deletes (`settled-early`).
     SettledEarly,
-    /// Compaction works on what is not decided yet (`clean-above-hw`).
+    /// Compaction processes records beyond the last stable offset (`clean-above-hw`).
     CleanAboveStable,
-    /// Compaction closes the gaps (`offsets-changed`).
+    /// Compaction renumbers records to close offset gaps (`offsets-changed`).
     OffsetsChanged,
-    /// A checkpoint does not say which tombstones have gone (`gone-not-durable`).
+    /// A checkpoint does not record the offset up to which tombstones have been removed (`gone-not-durable`).
     GoneNotDurable,
-    /// Nobody notes that an abort marker has gone (`abort-not-counted`).
+    /// Removing an abort marker is not tracked like removing a tombstone (`abort-not-counted`).
     AbortNotCounted,
-    /// A commit marker that goes counts as a tombstone (`markers-in-d`).
+    /// Removing a commit marker is tracked like removing a tombstone (`markers-in-d`).
     CommitCounted,
-    /// A log may be cut right behind what is compacted (`holes-at-the-bound`).
+    /// A log can be truncated immediately after the end of its compacted range (`holes-at-the-bound`).
     HolesAtTheBound,
-    /// No file of the journal says that another follows it.
+    /// A journal file does not record that it has a successor.
     NextFileUnannounced,
-    /// A transaction whose marker the journal has lost ends as the next one of its producer does.
+    /// A transaction whose marker was lost from the journal gets the outcome of the producer's next transaction.
     LostMarkerForgotten,
-    /// A journal whose newest file was shortened ends there.
+    /// If the newest journal file has been shortened, recovery treats that as the normal end of the journal.
     ShortFileIsTornEnd,
-    /// A log takes the directory of its name for its own, whatever that says.
+    /// A log adopts a directory with a matching name without checking the identity stored in it.
     DirectoryTakenByName,
-    /// A lack of file descriptors ends the log.
+    /// Running out of file descriptors is treated as a fatal disk failure.
     EmfileIsDiskFailure,
-    /// A segment that cannot be opened ends the log of its whole core.
+    /// One segment that cannot be opened is treated as a disk failure for the whole core.
     BadFileIsDiskFailure,
-    /// A coordinator's log is given up before its state is written anew as a whole.
+    /// A coordinator's old log records are deleted before its snapshot is complete.
     PruneBeforeSnapshotIsWhole,
-    /// A coordinator's log is given up although open transactions have offsets in it.
+    /// A coordinator's old log records are deleted although they hold offset commits of open transactions.
     SnapshotLeavesOutPending,
-    /// A frame of changes leaves out a producer that has changed since an earlier frame had it.
+    /// An incremental checkpoint omits a producer that changed after an earlier increment included it.
     CheckpointLeavesOutProducer,
-    /// A block of one mirror of a checkpoint that cannot be read ends the start.
+    /// Startup fails if a block is unreadable in just one of a checkpoint's mirrors.
     MirrorFaultEndsStart,
-    /// What a Fetch has other cores wait for is not cancelled when it ends.
+    /// A Fetch request's waiters on other cores are not cancelled when the request completes.
     WaiterOutlivesFetch,
-    /// Nothing leaves the tail cache after a buffer that holds what is in no segment yet.
+    /// Tail cache eviction stops at the first buffer whose data is not yet in a segment.
     EvictionStopsAtPinned,
-    /// The tail cache keeps what it holds of topics that are gone.
+    /// The tail cache retains data of deleted topics.
     RemovedTopicKeepsTail,
-    /// Long work does not let others run.
+    /// Long-running work never yields to other tasks.
     LongWorkInOneTurn,
-    /// A lack of memory at a write of the journal ends the log.
+    /// Running out of memory during a journal write is treated as a fatal disk failure.
     LackEndsJournal,
-    /// A reader goes on after a damaged run as if there were nothing in it.
+    /// A read silently skips a corrupt checksum range.
     ReaderPassesOverDamage,
-    /// A request takes memory by what it announces, from what small ones need too, and nobody makes room.
+    /// A request reserves memory for its declared size, including memory needed by small requests, and is never
+    /// evicted.
     ReservedByAnnouncement,
-    /// A partition's directory that cannot be renamed ends the broker.
+    /// Failing to rename a partition's directory stops the broker.
     StuckDirectoryIsDiskFailure,
-    /// What an unwritable partition has in the journal is copied only where there happens to be room.
+    /// An unwritable partition's journal entries are copied forward only if the journal happens to have space.
     UnwritablePartitionPinsJournal,
-    /// What an unwritable partition has in memory counts as if it were about to be drained.
+    /// An unwritable partition's memory is counted as if it were about to be freed by writing to segments.
     UnwritablePartitionHoldsMemory,
-    /// Queued produce requests are answered only when what stands before them has been.
+    /// Queued produce requests get a response only after all requests ahead of them have.
     QueueWaitsForItsHead,
-    /// A start keeps no room for the next one.
+    /// Startup does not reserve disk space for the next startup.
     StartKeepsNoReserve,
-    /// What a start has written that was cut off counts for the next one, which needs as much room again.
+    /// Files written by an interrupted startup are kept, so the next startup needs as much disk space again.
     CutOffStartCounts,
-    /// Coordinators ask for room before they know whether they need any.
+    /// Coordinators wait for write capacity before they know whether a request writes anything.
     RoomBeforeDecision,
-    /// A topic's deletion is in force only when its files are unlinked.
+    /// A topic deletion takes effect only after its files are unlinked.
     ChangeWaitsForUnlinks,
-    /// Producers are remembered whatever memory there is.
+    /// Producer state ignores the memory limit.
     ProducersWithoutBound,
-    /// So are fetch sessions.
+    /// Fetch sessions ignore the memory limit.
     SessionsWithoutBound,
-    /// Records are read for an answer whatever memory there is.
+    /// Records read for responses ignore the memory limit.
     AnswersWithoutBound,
-    /// A start has no file made for a batch that its journal's ordinary ones do not take.
+    /// Startup does not create a larger journal file for a batch that exceeds the normal file size.
     LargeBatchNotAdopted,
-    /// A coordinator learns that a record is too large when it has decided, and loads its state anew.
+    /// A coordinator detects an oversized record only after changing its state, and has to reload the state.
     LargeRecordReloads,
-    /// The high watermark does not wait for a follower that was asked into the ISR (`hw-committed-isr`).
+    /// The high watermark ignores a follower whose addition to the ISR is pending (`hw-committed-isr`).
     HwOverCommittedIsr,
-    /// A follower acknowledges what it has in memory (`ack-before-durable`).
+    /// A follower acknowledges records before they are durable (`ack-before-durable`).
     AckBeforeDurable,
-    /// The high watermark moves while the ISR is below its minimum (`hw-under-min-isr`).
+    /// The high watermark advances while the ISR is smaller than `min.insync.replicas` (`hw-under-min-isr`).
     HwUnderMinIsr,
-    /// A follower joins the ISR behind the start of the leader's epoch (`expand-behind-epoch-start`).
+    /// A follower joins the ISR before reaching the start offset of the leader's epoch (`expand-behind-epoch-start`).
     ExpandBehindEpochStart,
-    /// A new follower cuts its log at its high watermark (`truncate-to-hw`).
+    /// A new follower truncates its log to its high watermark (`truncate-to-hw`).
     TruncateToHw,
-    /// A follower takes an append of an older epoch than it knows (`zombie-append`).
+    /// A follower accepts an append from a stale leader epoch (`zombie-append`).
     ZombieAppend,
-    /// A broker keeps its seats with a blank or older disk (`blank-disk-stays`).
+    /// A broker stays in the ISR or ELR after restarting with an empty or outdated disk (`blank-disk-stays`).
     BlankDiskStays,
-    /// An append fits whatever the epoch before it is (`match-offset-only`).
+    /// A follower matches an append by offset only, ignoring the epoch of the preceding record (`match-offset-only`).
     MatchOffsetOnly,
-    /// The ELR stays when the ISR is at its minimum again (`stale-elr`).
+    /// The ELR is not cleared when the ISR regains its minimum size (`stale-elr`).
     StaleElr,
-    /// Any process of a broker joins the ISR for the one that was in sync (`alter-without-incarnation`).
+    /// A broker joins the ISR although a different incarnation of it was in sync (`alter-without-incarnation`).
     AlterWithoutIncarnation,
-    /// A broker registers without being fenced (`restart-keeps-epoch`, `register-before-fence`).
+    /// A restarted broker registers without being fenced first (`restart-keeps-epoch`, `register-before-fence`).
     RestartKeepsEpoch,
-    /// A leader forgets whom it has asked for when that is refused (`drop-pending-on-reject`).
+    /// A leader forgets its pending ISR additions when the controller rejects the change (`drop-pending-on-reject`).
     DropPendingOnReject,
-    /// Those that were asked for count towards the ISR's minimum (`min-isr-over-maximal`).
+    /// Pending ISR additions count towards `min.insync.replicas` (`min-isr-over-maximal`).
     MinIsrOverMaximal,
-    /// A new leader shows its high watermark at once (`new-leader-exposes-known-hw`).
+    /// A new leader immediately exposes its possibly stale high watermark (`new-leader-exposes-known-hw`).
     NewLeaderExposes,
-    /// A follower takes the high watermark before its log is known to fit (`follower-hw-unmatched`).
+    /// A follower adopts the high watermark before its log is known to match the leader's (`follower-hw-unmatched`).
     FollowerHwUnmatched,
-    /// A follower acknowledges more than is known to fit (`ack-unmatched`).
+    /// A follower acknowledges records that are not known to match the leader's log (`ack-unmatched`).
     AckUnmatched,
-    /// What one process of a follower has acknowledged counts for the next (`ack-without-incarnation`).
+    /// A follower's acknowledgements still count after it restarts (`ack-without-incarnation`).
     AckWithoutIncarnation,
-    /// The last member of the ISR keeps its seat with a blank disk (`blank-last-isr-stays`).
+    /// The last ISR member stays electable after restarting with an empty disk (`blank-last-isr-stays`).
     BlankLastIsrStays,
-    /// A process takes appends before it has applied its registration (`unregistered-follows`).
+    /// A broker accepts replicated appends before it has applied its own registration (`unregistered-follows`).
     UnregisteredFollows,
-    /// A process takes roles from metadata that is older than itself (`stale-registration-leads`).
+    /// A broker takes on leader and follower roles from metadata that predates its restart
+    /// (`stale-registration-leads`).
     StaleRegistrationLeads,
-    /// A leader takes the ISR that it asks for as granted (`alter-before-commit`).
+    /// A leader uses a proposed ISR before the controller has committed it (`alter-before-commit`).
     AlterBeforeCommit,
-    /// A leader does not wait for whom it has asked out (`shrink-before-commit`).
+    /// A leader stops waiting for a follower before its removal from the ISR is committed (`shrink-before-commit`).
     ShrinkBeforeCommit,
-    /// A refused change of the ISR is only ever repeated (`no-withdraw`).
+    /// A rejected ISR change is retried forever instead of being withdrawn (`no-withdraw`).
     NoWithdraw,
-    /// Only members of the ISR are elected (`elr-never-elected`).
+    /// Leaders are elected only from the ISR, never from the ELR (`elr-never-elected`).
     ElrNeverElected,
-    /// A replica without a seat is elected beside a member of the ELR (`unclean-beside-a-seat`).
+    /// A replica outside the ISR and ELR is elected although an ELR member is available.
     UncleanBesideSeat,
-    /// An unclean election does not say that it is one (`unclean-unmarked`).
+    /// An unclean leader election is not recorded as unclean (`unclean-unmarked`).
     UncleanUnmarked,
-    /// A high watermark outlives an unclean election (`hw-kept-across-unclean`).
+    /// A replica keeps its high watermark across an unclean leader election (`hw-kept-across-unclean`).
     HwKeptAcrossUnclean,
-    /// Only metadata tells of an unclean election (`unclean-not-in-append`).
+    /// Followers learn of an unclean election only from metadata, not from the leader's appends
+    /// (`unclean-not-in-append`).
     UncleanNotInAppend,
-    /// The fenced leave the ISR although nobody has outlived them (`settle-without-echo`, `fence-one-by-one`).
+    /// Fenced brokers are removed from the ISR without evidence that another member outlived them
+    /// (`settle-without-echo`, `fence-one-by-one`).
     SettleWithoutEcho,
-    /// An ISR is changed for its leader while a removal is pending (`alter-while-pending`).
+    /// The controller accepts a leader's ISR change while a fenced member's removal is pending (`alter-while-pending`).
     AlterWhilePending,
-    /// A broker registers while its removal is pending (`registration-keeps-pending`, `register-while-pending`).
+    /// A broker registers while its removal from an ISR is pending (`registration-keeps-pending`,
+    /// `register-while-pending`).
     RegisterWhilePending,
-    /// A leader does not wait for a fenced member of the ISR (`hw-skips-pending`).
+    /// The high watermark ignores an ISR member that is fenced but not yet removed (`hw-skips-pending`).
     HwSkipsPending,
-    /// A registration is decided whenever it was sent.
+    /// The controller accepts a broker registration no matter how long ago it was sent.
     LateRegistration,
-    /// A blank hello counts for a founding whenever it was sent (`stale-hello`).
+    /// A hello from a node with an empty disk counts towards bootstrap no matter how old it is (`stale-hello`).
     StaleHello,
-    /// An offer from before a second round is accepted after it (`late-offer`).
+    /// A bootstrap offer sent before a second confirmation round is accepted after that round (`late-offer`).
     LateOffer,
-    /// A founding is accepted by another directory than it names (`accept-by-node`).
+    /// A node accepts a bootstrap offer that names a different directory id than its own (`accept-by-node`).
     AcceptByNode,
-    /// Nodes with different lists found together (`lists-not-compared`).
+    /// Nodes with different controller lists bootstrap a cluster together (`lists-not-compared`).
     ListsNotCompared,
-    /// Directories are not asked anew when one of them is another (`one-round`).
+    /// Bootstrap does not reconfirm all directory ids after one of them changes (`one-round`).
     OneRound,
-    /// Who holds a founding accepts another (`holder-accepts`).
+    /// A node that has accepted one bootstrap offer accepts another (`holder-accepts`).
     HolderAccepts,
-    /// Only the founder offers a founding (`founder-alone-offers`).
+    /// Only the node that initiated the bootstrap sends the offer; other nodes do not pass it on
+    /// (`founder-alone-offers`).
     FounderAloneOffers,
-    /// Most of the listed nodes are enough to found (`found-with-majority`).
+    /// Bootstrap requires only a majority of the listed controllers instead of all (`found-with-majority`).
     FoundWithMajority,
-    /// A founding is given up that still has a majority (`abandon-unchecked`).
+    /// A bootstrap is aborted although it can still reach a majority (`abandon-unchecked`).
     AbandonUnchecked,
-    /// A directory that is not heard counts as lost (`abandon-without-all-heard`).
+    /// Aborting a bootstrap treats an unreachable node's directory as lost (`abandon-without-all-heard`).
     AbandonUnheard,
-    /// A founding is given up although the log has an entry (`abandon-with-entry`).
+    /// A bootstrap is aborted although the Raft log already has an entry (`abandon-with-entry`).
     AbandonWithEntry,
-    /// Who gives up a founding keeps its directory id (`abandon-keeps-directory`).
+    /// A node keeps its directory id after aborting a bootstrap (`abandon-keeps-directory`).
     AbandonKeepsDirectory,
-    /// A founding is offered before it is durable (`offer-before-durable`).
+    /// A bootstrap offer is sent before it is durable (`offer-before-durable`).
     OfferBeforeDurable,
-    /// A blank node's directory id is not stored (`identity-not-durable`).
+    /// A new node does not persist its directory id (`identity-not-durable`).
     IdentityNotDurable,
-    /// A voter acknowledges an entry, or gives its vote, before that is durable.
+    /// A voter acknowledges an entry or grants a vote before persisting it.
     AcknowledgesEntryEarly,
-    /// An older copy of a voter's disk votes until it meets the leader under which it had more.
+    /// A voter restored from an old disk image keeps voting until it hears from the leader to which it had acknowledged
+    /// more entries.
     OlderDiskVotes,
-    /// A new leader of the quorum decides before it has applied what its predecessors committed.
+    /// A new quorum leader handles requests before it has applied the entries committed by earlier leaders.
     DecidesBeforeOwnEntry,
-    /// The controller replies when it has proposed.
+    /// The controller replies as soon as it has proposed a change, before the change is committed.
     RepliesBeforeCommit,
 }
 
 impl Bug {
-    /// Errors of a member of the quorum: `engine/tests/cluster` plants them.
+    /// Bugs in quorum members, planted by the engine's cluster tests.
     pub const OF_QUORUM: [Bug; 9] = [
         Bug::OlderDiskVotes,
         Bug::AbandonWithEntry,
@@ -358,14 +385,14 @@ impl Bug {
         Bug::RepliesBeforeCommit,
     ];
 
-    /// Errors of a cluster's brokers that seeds of the simulation of `server` find. Its scenarios plant some more.
+    /// Multi-broker bugs that the server's randomized simulation detects. Its scripted scenarios plant additional ones.
     pub const OF_CLUSTERS: [Bug; 4] =
         [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
 
-    /// Errors of the model `compaction` that need several replicas, and that seeds of the simulation of `server` find.
+    /// Multi-replica bugs from the `compaction` model that the server's randomized simulation detects.
     pub const OF_COMPACTED_REPLICAS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
 
-    /// Errors of the model `replication`: `engine/tests/cluster` plants them.
+    /// Bugs from the `replication` model, planted by the engine's cluster tests.
     pub const OF_REPLICATION: [Bug; 34] = [
         Bug::UncleanBesideSeat,
         Bug::AlterBeforeCommit,
@@ -403,7 +430,7 @@ impl Bug {
         Bug::LateRegistration,
     ];
 
-    /// Errors of the model `founding`: `engine/tests/cluster` plants them.
+    /// Bugs from the bootstrap model, planted by the engine's cluster tests.
     pub const OF_FOUNDING: [Bug; 10] = [
         Bug::OneRound,
         Bug::HolderAccepts,
@@ -417,11 +444,11 @@ impl Bug {
         Bug::ListsNotCompared,
     ];
 
-    /// Those of who may do what: `server/tests/simulation/secured.rs` plants them.
+    /// Authentication and authorization bugs, planted by the server's security simulation.
     pub const OF_SECURITY: [Bug; 4] =
         [Bug::DenyAfterAllow, Bug::DecisionOutlivesChange, Bug::TokenAfterExpiry, Bug::IdentityOutlivesFailure];
 
-    /// Those that only logs which grow old, are cut or move show: `engine/tests/node` plants them.
+    /// Bugs that require retention, compaction, truncation or a log move, planted by the engine's node tests.
     pub const OF_LOGS: [Bug; 41] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
@@ -466,7 +493,7 @@ impl Bug {
         Bug::DirectoryTakenByName,
     ];
 
-    /// All others.
+    /// General broker bugs that belong to none of the other lists.
     pub const OF_BROKERS: [Bug; 50] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,
@@ -525,12 +552,12 @@ thread_local! {
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
-/// Switches one bug on, or all off.
+/// Enables `bug` on the current thread, or disables all bugs if it is `None`.
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
-/// Whether `bug` is on.
+/// Returns true if `bug` is enabled on the current thread.
 pub fn is(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
 }

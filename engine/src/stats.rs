@@ -1,8 +1,8 @@
-//! What a core counts: written by that core alone, read by any thread.
+//! Per-core metrics: each is written only by its own core and can be read from any thread.
 //!
-//! The invariant: a figure has one writer, so that counting is a load and a store, without a lock and without a cycle
-//! spent on other cores. Readers see each figure whole, but not all of them of one moment. It knows neither names nor
-//! formats: how figures are shown is for who shows them. Every core reaches its own by [`crate::io::Io::stats`].
+//! Invariant: a metric has a single writer, so an update is a plain load and store, without locks or contention. Each
+//! value is read atomically, but a set of values is not a consistent snapshot. Metric names and output formats are left
+//! to the exporter. A core reaches its metrics through [`crate::io::Io::stats`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -11,48 +11,48 @@ use std::time::Duration;
 
 use crate::accounts::Class;
 
-/// Counts up, by one thread alone.
+/// A monotonic counter with a single writer thread.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds `n`. Called by the owning core alone.
+    /// Adds `n`. Only the owning core may call this.
     pub fn add(&self, n: u64) {
         self.0.store(self.get().wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// The sum so far.
+    /// Returns the current total.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A value that goes up and down, set by one thread alone.
+/// A metric that can go up and down, with a single writer thread.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicI64);
 
 impl Gauge {
-    /// Sets the value. Called by the owning core alone.
+    /// Sets the value. Only the owning core may call this.
     pub fn set(&self, value: i64) {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// Adds to the value. Called by the owning core alone.
+    /// Adds `n`, which may be negative. Only the owning core may call this.
     pub(crate) fn add(&self, n: i64) {
         self.set(self.get().wrapping_add(n));
     }
 
-    /// The value last set; 0 before that.
+    /// Returns the current value, which starts at 0.
     pub fn get(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Buckets of a histogram with an upper bound; what is longer goes into one more.
+/// The number of histogram buckets with a finite upper bound. One more bucket holds all longer durations.
 pub const BUCKETS: usize = 42;
 
-/// The buckets' upper bounds in microseconds: 10 µs to 70 s, six for each power of ten, so that a quantile read from them
-/// is off by a third at most.
+/// The histogram buckets' upper bounds in microseconds, from 10 µs to 70 s. With six buckets per power of ten, a
+/// quantile estimate is accurate to about a third.
 pub const BOUNDS_US: [u64; BUCKETS] = bounds();
 
 const fn bounds() -> [u64; BUCKETS] {
@@ -68,7 +68,7 @@ const fn bounds() -> [u64; BUCKETS] {
     bounds
 }
 
-/// How long things took.
+/// A histogram of durations with a single writer thread.
 #[derive(Debug)]
 pub struct Histogram {
     counts: [Counter; BUCKETS + 1],
@@ -82,7 +82,7 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Notes one that took `time`. Called by the owning core alone.
+    /// Records one sample. Only the owning core may call this.
     pub fn record(&self, time: Duration) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_US.partition_point(|bound| bound * 1_000 < ns);
@@ -90,91 +90,93 @@ impl Histogram {
         self.sum_ns.add(ns);
     }
 
-    /// How many are in each bucket, the one without a bound last.
+    /// Returns the non-cumulative sample count of each bucket, with the overflow bucket last.
     pub fn counts(&self) -> [u64; BUCKETS + 1] {
         std::array::from_fn(|bucket| self.counts[bucket].get())
     }
 
-    /// The time of all together.
+    /// Returns the sum of all recorded durations.
     pub fn sum(&self) -> Duration {
         Duration::from_nanos(self.sum_ns.get())
     }
 }
 
-/// APIs that are counted, by their key; above any of Kafka 4.1's, which ends at 92.
+/// The number of API keys that have counters. The highest key in Kafka 4.1 is 92.
 pub(crate) const APIS: usize = 96;
 
-/// What there was of one API.
+/// Traffic counters for one Kafka API.
 #[derive(Debug, Default)]
 pub struct ApiStats {
-    /// Requests whose header was read.
+    /// The number of requests whose header was read.
     pub requests: Counter,
-    /// Their bytes.
+    /// Total size of the requests, in bytes.
     pub request_bytes: Counter,
-    /// Bytes of the answers.
+    /// Total size of the responses, in bytes.
     pub response_bytes: Counter,
 }
 
-/// The stages of a request. Their order is that of the time.
+/// Latency histograms for the stages of a request, in processing order.
 #[derive(Debug, Default)]
 pub struct Stages {
-    /// From a request's first bytes until it is whole, the wait for its memory included; nothing if it came at once.
+    /// Time from a request's first bytes until it is fully received, including any wait for memory. Covers only
+    /// requests that did not arrive at once.
     pub receive: Histogram,
-    /// From a Produce's arrival at its shard until its turn.
+    /// Time from a Produce request's arrival at its shard until processing starts.
     pub queue: Histogram,
-    /// From there until all its batches are judged and appended, the wait for room included.
+    /// Time to validate and append all batches of a Produce request, including backpressure waits.
     pub append: Histogram,
-    /// From the first append to a journal group until the group is durable; one sample a group.
+    /// Time from the first append to a commit group until the group is durable; one sample per group.
     pub flush: Histogram,
-    /// From the start of a write to a connection until the peer's machine has all of it.
+    /// Time from the start of a write to a connection until the peer's host has received all of it.
     pub respond: Histogram,
 }
 
-/// Times from a request's header until its answer is ready to be written, by kind of request.
+/// Latency from reading a request's header until its response is ready to send, by request type.
 #[derive(Debug, Default)]
 pub struct RequestTimes {
-    /// Produce.
+    /// Latency of Produce requests.
     pub produce: Histogram,
-    /// Fetch and ShareFetch, which may wait for news.
+    /// Latency of Fetch and ShareFetch requests, including waits for new records.
     pub fetch: Histogram,
-    /// All others; JoinGroup and SyncGroup may wait for other members.
+    /// Latency of all other requests. JoinGroup and SyncGroup include waits for other members.
     pub other: Histogram,
 }
 
-/// Why a connection is not served.
+/// Counts of rejected connections, by reason.
 #[derive(Debug, Default)]
 pub struct ConnectionRefusals {
-    /// Its address connects too often (`connection_creation_rate`).
+    /// The client's address exceeded its `connection_creation_rate` quota.
     pub rate: Counter,
-    /// It could not be accepted, mostly for want of file descriptors.
+    /// Accepting the connection failed, usually because file descriptors ran out.
     pub resources: Counter,
-    /// Its address has all that it may (`max.connections.per.ip`).
+    /// The client's address reached `max.connections.per.ip`.
     pub address: Counter,
-    /// TLS or SASL has failed.
+    /// The TLS handshake or SASL authentication failed.
     pub authentication: Counter,
-    /// They took too long, or others waited for their turn.
+    /// The connection took too long to authenticate, or was evicted while others waited for a handshake slot.
     pub slow: Counter,
 }
 
-/// Why a request closed its connection instead of being answered.
+/// Counts of requests that closed their connection instead of getting a response, by reason.
 #[derive(Debug, Default)]
 pub struct RequestRefusals {
-    /// It announces a size that is not served.
+    /// The request's declared size is outside the accepted range.
     pub size: Counter,
-    /// It cannot be read.
+    /// The request could not be decoded.
     pub malformed: Counter,
-    /// Its API or version is not served.
+    /// The request's API key or version is not supported.
     pub not_served: Counter,
-    /// It came, or its answer was read, too slowly, and others waited for the memory.
+    /// The client sent the request or read the response too slowly while others waited for the memory.
     pub slow: Counter,
-    /// The node stops, or its answer cannot be said in its version.
+    /// No response could be produced, for example because the node is shutting down or the response cannot be encoded
+    /// in the request's version.
     pub unanswerable: Counter,
 }
 
-/// Error codes that are counted: Kafka 4.1's are −1 to 133.
+/// The number of error codes that have counters. Kafka 4.1's codes range from -1 to 133.
 const ERROR_CODES: usize = 136;
 
-/// How often something was refused, by the error code that the client was told.
+/// Counts of rejections, by the Kafka error code returned to the client.
 #[derive(Debug)]
 pub struct Errors([Counter; ERROR_CODES]);
 
@@ -185,14 +187,14 @@ impl Default for Errors {
 }
 
 impl Errors {
-    /// Notes one. 0 is no error and not counted. Called by the owning core alone.
+    /// Counts one occurrence of `code`, ignoring 0 (no error). Only the owning core may call this.
     pub fn note(&self, code: i16) {
         if code != 0 {
             self.0[Self::place(code)].add(1);
         }
     }
 
-    /// How many there were of `code`.
+    /// Returns the count for error `code`.
     pub fn get(&self, code: i16) -> u64 {
         self.0[Self::place(code)].get()
     }
@@ -202,150 +204,155 @@ impl Errors {
     }
 }
 
-/// What the journal has done.
+/// Metrics of a core's journal.
 #[derive(Debug, Default)]
 pub struct JournalStats {
-    /// Bytes of batches appended.
+    /// Payload bytes appended to the journal.
     pub appended_bytes: Counter,
-    /// Bytes of groups written, their directories and padding included.
+    /// Bytes written to journal files, including headers, entry directories and padding.
     pub written_bytes: Counter,
-    /// Groups that became durable.
+    /// The number of non-empty commit groups that became durable.
     pub groups: Counter,
-    /// How long a group's write with its flush took.
+    /// Duration of each journal write, including its flush.
     pub flush: Histogram,
-    /// Files in use, of [`crate::limits::JOURNAL_FILES`].
+    /// The number of journal files in use; normally at most [`crate::limits::JOURNAL_FILES`].
     pub files: Gauge,
 }
 
-/// What goes on after the acknowledgements.
+/// Metrics of background storage work: drains, checkpoints, retention, compaction and scrubbing.
 #[derive(Debug, Default)]
 pub struct HousekeepingStats {
-    /// Bytes that left the tail cache to keep its bound.
+    /// Bytes evicted from the tail cache to stay within its budget.
     pub evicted_bytes: Counter,
-    /// Bytes of segments that were given up, by retention or by a client.
+    /// Bytes of segments deleted by retention or at a client's request.
     pub given_up_bytes: Counter,
-    /// Bytes of segments that compaction has gone through.
+    /// Bytes of segments processed by compaction.
     pub compacted_bytes: Counter,
-    /// What it has left of them.
+    /// The part of `compacted_bytes` that compaction kept.
     pub compacted_left_bytes: Counter,
-    /// Partitions that it cannot go through.
+    /// The number of partitions that cannot be fully compacted.
     pub uncleanable: Gauge,
-    /// Bytes at rest that were read to look for damage.
+    /// Segment bytes that scrubbing has checked for corruption.
     pub scrubbed_bytes: Counter,
-    /// Ranges of offsets that are damaged, as far as that has found.
+    /// The number of corrupt offset ranges that scrubbing has found.
     pub damaged_ranges: Gauge,
-    /// When the core had last read all that it has at rest, in seconds since 1970; 0 if it has not yet.
+    /// When the core last finished scrubbing all its segments, in seconds since the Unix epoch; 0 if it has not yet.
     pub scrubbed_s: Gauge,
-    /// Writes to segments.
+    /// The number of segment writes made by drains.
     pub drains: Counter,
-    /// Their bytes.
+    /// Bytes of batches written to segments by drains.
     pub drained_bytes: Counter,
-    /// Checkpoints that became durable, and how long each took with the flushes before it.
+    /// Duration of each completed checkpoint, including the segment flushes before it.
     pub checkpoints: Histogram,
 }
 
-/// Replicas, and the cluster as this node sees it.
+/// Metrics of replication and of this node's view of the cluster.
 #[derive(Debug, Default)]
 pub struct ReplicationStats {
-    /// How often a partition has got this broker for its leader.
+    /// The number of times this broker became a partition's leader.
     pub leader_changes: Counter,
-    /// Followers that its leaders have lost from their ISR, and got into it.
+    /// The number of followers removed from the ISR of partitions that this broker leads.
     pub isr_shrinks: Counter,
-    /// See [`ReplicationStats::isr_shrinks`].
+    /// The number of followers added to the ISR of partitions that this broker leads; the counterpart of
+    /// [`ReplicationStats::isr_shrinks`].
     pub isr_expands: Counter,
-    /// By the other broker.
+    /// Per-peer metrics, by broker id.
     peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
-    /// Damaged runs that were written again from another replica.
+    /// The number of corrupt checksum ranges repaired from another replica.
     pub repaired_runs: Counter,
-    /// Partitions that it leads with a replica outside of the ISR, of those that no reassignment is adding.
+    /// The number of partitions led here with a replica outside the ISR, not counting replicas that a reassignment is
+    /// adding.
     pub under_replicated: Gauge,
-    /// Those of them that commit nothing.
+    /// The number of partitions led here whose ISR is too small to commit records.
     pub under_min_isr: Gauge,
-    /// Partitions of the cluster that nobody leads.
+    /// The number of partitions in the cluster that have no leader.
     pub offline: Gauge,
-    /// Brokers of the cluster that are fenced.
+    /// The number of fenced brokers in the cluster.
     pub fenced_brokers: Gauge,
-    /// Those that were heard after their ports had refused connections.
+    /// The number of brokers that proved to be alive after their ports had refused connections. Their failure is
+    /// detected only by lease expiry.
     pub refusing_brokers: Gauge,
-    /// The offset of the metadata that clients see.
+    /// The offset of the metadata image that this node serves to clients.
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.
     pub is_controller: Gauge,
-    /// Entries of the metadata that are committed, and that clients do not see here yet.
+    /// The number of committed metadata entries not yet visible to this node's clients.
     pub metadata_lag: Gauge,
-    /// Requests that wait at the active controller, for their turn or for their entry.
+    /// The number of requests at the active controller that are queued or waiting for their log entry to commit.
     pub controller_queue: Gauge,
-    /// From the proposal of an entry until the active controller has applied it.
+    /// Time from proposing a metadata entry until the active controller has applied it.
     pub controller_commits: Histogram,
 }
 
 impl ReplicationStats {
-    /// The figures of that broker. It takes a lock: who counts keeps them for as long as a connection.
+    /// Returns the metrics for peer `broker`, creating them if necessary. Takes a lock, so callers keep the result for
+    /// the lifetime of a connection.
     pub fn peer(&self, broker: i32) -> Arc<PeerStats> {
-        self.peers.lock().expect("no holder of the lock panics").entry(broker).or_default().clone()
+        self.peers.lock().expect("the peer metrics lock is not poisoned").entry(broker).or_default().clone()
     }
 
-    /// Those of all brokers that the core has had to do with.
+    /// Returns the metrics of every peer broker that this core has dealt with, by broker id.
     pub fn peers(&self) -> BTreeMap<i32, Arc<PeerStats>> {
-        self.peers.lock().expect("no holder of the lock panics").clone()
+        self.peers.lock().expect("the peer metrics lock is not poisoned").clone()
     }
 }
 
-/// What goes between a core and another broker.
+/// Metrics of replication between one core and one peer broker.
 #[derive(Debug, Default)]
 pub struct PeerStats {
-    /// Bytes of batches that were sent to it as a follower.
+    /// Bytes of batches sent to the peer for partitions that it follows.
     pub sent_bytes: Counter,
-    /// And that have come from it as a leader.
+    /// Bytes of batches received from the peer for partitions that it leads.
     pub received_bytes: Counter,
-    /// Records of the core's leaders that it does not have on stable storage.
+    /// The number of records in partitions led by this core that are not yet durable on the peer.
     pub lag: Gauge,
 }
 
-/// The connections of a core.
+/// Metrics of a core's client connections.
 #[derive(Debug, Default)]
 pub struct ConnectionStats {
-    /// Open now.
+    /// The number of currently open connections.
     pub open: Gauge,
-    /// Accepted, by the core that accepts.
+    /// The number of accepted connections, counted on the accepting core.
     pub accepted: Counter,
-    /// Not served, by the core that accepts.
+    /// Rejected connections by reason, counted on the accepting core.
     pub refused: ConnectionRefusals,
 }
 
-/// All figures of one core. Aligned so that no two cores' share a cache line.
+/// All metrics of one core. Aligned so that two cores never share a cache line.
 #[derive(Debug)]
 #[repr(align(128))]
 pub struct CoreStats {
-    /// When the core last ran its tasks, in nanoseconds of [`crate::io::Io::now`]; 0 before it first did.
+    /// When the core last ran its tasks, in nanoseconds on the [`crate::io::Io::now`] clock; 0 before the first time.
     pub heartbeat_ns: Counter,
-    /// 1 while produce is refused because the disk is full or has failed; of a node that is no broker, while it hears no controller.
+    /// 1 while produce requests are rejected because the disk is full or has failed. On a controller-only node, 1 while
+    /// it has no contact with an active controller.
     pub is_unready: Gauge,
-    /// Partitions that the core owns.
+    /// The number of partitions that the core owns.
     pub partitions: Gauge,
-    /// By API.
+    /// Traffic counters, indexed by API key.
     pub apis: [ApiStats; APIS],
-    /// Times of stages.
+    /// Latency of each request processing stage.
     pub stages: Stages,
-    /// Times of whole requests.
+    /// Total request latency, by request type.
     pub requests: RequestTimes,
-    /// Requests that closed their connection.
+    /// Requests that caused their connection to be closed, by reason.
     pub refusals: RequestRefusals,
-    /// Batches that were refused, by error.
+    /// Rejected produce batches, by error code.
     pub produce_errors: Errors,
-    /// The journal.
+    /// Journal throughput, latency and file usage.
     pub journal: JournalStats,
-    /// Drains, checkpoints, evictions.
+    /// Background storage work such as drains, checkpoints and cache evictions.
     pub housekeeping: HousekeepingStats,
-    /// Replicas, in a cluster.
+    /// Replication and cluster state.
     pub replication: ReplicationStats,
-    /// Connections.
+    /// Open, accepted and rejected client connections.
     pub connections: ConnectionStats,
-    /// Requests that wait at the core's shard: for stable storage, or for news.
+    /// The number of requests waiting at the core's shard for durability or for new records.
     pub waiting: Gauge,
-    /// Memory by class, in bytes, in the order of [`crate::accounts::Class::ALL`].
+    /// Memory used by each class in bytes, in the order of [`crate::memory::Class::ALL`].
     pub accounts: [Gauge; Class::ALL.len()],
-    /// Records that were acknowledged before they were durable, and still are not: 0 but for `durability=relaxed`.
+    /// The number of acknowledged records that are not durable yet. Always 0 unless `durability=relaxed`.
     pub acknowledged_not_durable: Gauge,
 }
 
@@ -372,19 +379,19 @@ impl Default for CoreStats {
 }
 
 impl CoreStats {
-    /// What is counted of the API with that key; of keys that there are not, the last one's.
+    /// Returns the counters for API `key`. Out-of-range keys share the last entry.
     pub fn api(&self, key: i16) -> &ApiStats {
         &self.apis[usize::try_from(key).unwrap_or(APIS).min(APIS - 1)]
     }
 
-    /// The heart beats: the core runs its tasks; `now_ns` is by its own clock.
+    /// Records that the core ran its tasks at `now_ns`, on its own clock. The stored time never decreases.
     pub fn beat(&self, now_ns: u64) {
         let past = now_ns.saturating_sub(self.heartbeat_ns.get());
         self.heartbeat_ns.add(past);
     }
 }
 
-/// Which records of each log were acknowledged and are not durable.
+/// Tracks each log's range of acknowledged but not yet durable offsets, for the `acknowledged_not_durable` gauge.
 #[derive(Debug)]
 pub(crate) struct Unflushed<K>(BTreeMap<K, (i64, i64)>);
 
@@ -395,7 +402,7 @@ impl<K> Default for Unflushed<K> {
 }
 
 impl<K: Ord + Copy> Unflushed<K> {
-    /// The log's records before `end` are acknowledged; those from `durable_end` on are not durable.
+    /// Records that `log` is acknowledged up to `end` but durable only up to `durable_end`.
     pub(crate) fn acknowledged(&mut self, stats: &CoreStats, log: K, durable_end: i64, end: i64) {
         if end <= durable_end {
             return;
@@ -406,7 +413,7 @@ impl<K: Ord + Copy> Unflushed<K> {
         (*from, *to) = (new_from, new_to);
     }
 
-    /// The log's records before `durable_end` are durable now.
+    /// Records that `log` is now durable up to `durable_end`.
     pub(crate) fn durable(&mut self, stats: &CoreStats, log: K, durable_end: i64) {
         let Some((from, to)) = self.0.get_mut(&log) else { return };
         let now = durable_end.clamp(*from, *to);
@@ -417,7 +424,7 @@ impl<K: Ord + Copy> Unflushed<K> {
         }
     }
 
-    /// The log is gone.
+    /// Stops tracking a log that has been removed.
     pub(crate) fn forget(&mut self, stats: &CoreStats, log: K) {
         self.durable(stats, log, i64::MAX);
     }

@@ -1,5 +1,5 @@
-//! What every backend of `Io` must do. Each case runs on two cores of a fresh world; where the cores have
-//! different parts, the case asks for its core.
+//! Conformance tests for every `Io` backend. Each case runs on two cores in a fresh environment, and branches on
+//! `io.core()` where the cores have different roles.
 
 #![allow(clippy::unwrap_used, reason = "a failed operation fails the case")]
 #![allow(clippy::disallowed_methods, reason = "the directory of a case is made outside of the world under test")]
@@ -23,7 +23,7 @@ use engine::io::uring::{self, CoreSpec};
 use engine::io::{Class, DetachedStream, File, Io, OpenMode, Stream};
 
 const CORES: usize = 2;
-/// No single operation of the soak may take longer: a lost wake-up takes for ever, a late one up to here.
+/// Maximum duration of one operation. Exceeding it indicates a lost or late wake-up.
 const LONGEST: Duration = Duration::from_secs(1);
 
 enum Message {
@@ -32,7 +32,7 @@ enum Message {
     Stream(DetachedStream),
 }
 
-/// What the cores of a case share.
+/// State shared by the cores of a test case.
 struct World {
     dir: PathBuf,
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
@@ -106,7 +106,7 @@ fn on_uring(name: &str) {
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
     let world = World::new(dir.clone());
-    // Small queues, so that the cases reach their ends; no spin, so that every wait is a sleep.
+    // Small queues, so that the cases fill them; no spinning, so that every wait sleeps.
     let small = |core| CoreSpec {
         submission_entries: 64,
         completion_entries: 256,
@@ -126,11 +126,11 @@ fn on_sim(name: &str) {
         let world = World::new(PathBuf::from("/"));
         simulation.start(node, CORES, |io| (case.body)(io, world.clone()));
         let ended = simulation.run_until(Duration::from_secs(3600), || !simulation.is_running(node));
-        assert!(ended, "seed {seed}: the case does not end");
+        assert!(ended, "seed {seed}: the case timed out");
     }
 }
 
-/// `blocks` blocks whose every word says which it is and which `seed` made it.
+/// Returns `blocks` blocks in which every word encodes its index and `seed`.
 fn pattern(seed: u64, blocks: usize) -> Bytes {
     let mut buffer = Buffer::with_capacity(blocks * BLOCK);
     for word in 0..(blocks * BLOCK / 8) as u64 {
@@ -143,7 +143,7 @@ async fn fresh(io: &Io, world: &World, name: &str) -> File {
     io.open(&world.dir.join(name), OpenMode::CreateNew).await.unwrap()
 }
 
-/// Only one core plays; the other ends at once.
+/// Returns from the test case on every core except core 0.
 macro_rules! on_core_0 {
     ($io:ident) => {
         if $io.core() != 0 {
@@ -162,7 +162,7 @@ async fn a_file_keeps_what_was_written(io: Io, world: Arc<World>) {
     }
     file.sync().await.unwrap();
     let gap = file.read_at(50 * BLOCK as u64, BLOCK).await.unwrap();
-    assert!(gap.iter().all(|byte| *byte == 0), "what was never written is zeros");
+    assert!(gap.iter().all(|byte| *byte == 0), "unwritten ranges must read as zeros");
     assert_eq!(file.len().await.unwrap(), 400 * BLOCK as u64);
     drop(file);
     let again = io.open(&world.dir.join("file"), OpenMode::Read).await.unwrap();
@@ -203,12 +203,12 @@ async fn a_file_is_truncated_and_allocated(io: Io, world: Arc<World>) {
     assert_eq!(file.len().await.unwrap(), 64 * BLOCK as u64);
     let last = file.read_at(4 * BLOCK as u64, 2 * BLOCK).await.unwrap();
     assert_eq!(last[..BLOCK - 100], pattern(1, 8)[4 * BLOCK..5 * BLOCK - 100]);
-    assert!(last[BLOCK - 100..].iter().all(|byte| *byte == 0), "what was cut off does not come back");
+    assert!(last[BLOCK - 100..].iter().all(|byte| *byte == 0), "truncated data must not reappear");
     let space = io.disk_space(&world.dir).await.unwrap();
     assert!(space.bytes >= space.bytes_available && space.bytes_available > 0 && space.files_available > 0);
     assert!(file.has_name());
     io.remove_file(&world.dir.join("file")).await.unwrap();
-    assert!(!file.has_name(), "it is open, and nobody else can find it");
+    assert!(!file.has_name(), "an unlinked open file must have no name");
 }
 
 async fn a_missing_file_is_not_found_and_a_made_one_is_not_made_twice(io: Io, world: Arc<World>) {
@@ -270,7 +270,7 @@ async fn directories_are_made_listed_renamed_and_removed(io: Io, world: Arc<Worl
 async fn start_and_drop(io: &Io, future: impl Future<Output = ()>) {
     let mut future = Box::pin(future);
     let now = futures_lite::future::poll_once(&mut future).await;
-    assert!(now.is_none(), "the operation is under way");
+    assert!(now.is_none(), "the operation must still be pending");
     io.yield_now().await;
 }
 
@@ -302,7 +302,7 @@ async fn a_dropped_read_leaves_the_file_usable(io: Io, world: Arc<World>) {
         let mut other = Buffer::with_capacity(64 * BLOCK);
         other.extend_from_slice(&pattern(4, 64));
         io.yield_now().await;
-        assert_eq!(other[..], pattern(4, 64)[..], "a dropped read writes into nobody's memory");
+        assert_eq!(other[..], pattern(4, 64)[..], "a dropped read must not write into a reused buffer");
     }
     assert_eq!(file.read_at(0, bytes.len()).await.unwrap()[..], bytes[..]);
 }
@@ -376,7 +376,7 @@ async fn a_yield_lets_others_run(io: Io, _: Arc<World>) {
     }
 }
 
-/// Two ends of a connection.
+/// Returns the accepted and the connecting end of a new loopback connection.
 async fn pair(io: &Io) -> (Stream, Stream) {
     let listener = io.listen("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_address();
@@ -396,7 +396,7 @@ async fn silent_peers_keep_nobody_else_out(io: Io, world: Arc<World>) {
         let (one, other) = pair(&io).await;
         for stream in [one, other] {
             io.spawn(Class::Foreground, async move {
-                // More reads than the ring holds, none of which ends.
+                // More pending reads than the ring has entries; none completes.
                 let _ = stream.read(BytesMut::with_capacity(10)).await;
             });
         }
@@ -410,14 +410,14 @@ async fn silent_peers_keep_nobody_else_out(io: Io, world: Arc<World>) {
         io.sleep(Duration::from_secs(20)).await;
         false
     };
-    assert!(futures_lite::future::or(written, late).await, "a write waits for peers that say nothing");
+    assert!(futures_lite::future::or(written, late).await, "idle connections blocked a file write");
 }
 
 async fn read_exactly(stream: &Stream, len: usize, at_once: usize) -> Vec<u8> {
     let mut whole = Vec::new();
     while whole.len() < len {
         let (read, buffer) = stream.read(BytesMut::with_capacity(at_once.min(len - whole.len()))).await;
-        assert!(read.unwrap() > 0, "the peer has not closed");
+        assert!(read.unwrap() > 0, "the peer closed the connection early");
         whole.extend_from_slice(&buffer);
     }
     whole
@@ -440,7 +440,7 @@ async fn a_stream_echoes_large_writes_through_small_reads(io: Io, _: Arc<World>)
     let sent = bytes.clone();
     io.spawn(Class::Foreground, async move { writer.write(vec![sent]).await.unwrap() });
     let back = read_exactly(&client, bytes.len(), 70_001).await;
-    assert!(back == bytes[..], "the echo is what was sent");
+    assert!(back == bytes[..], "the echoed bytes must equal the sent bytes");
     drop(server);
 }
 
@@ -454,7 +454,7 @@ async fn a_stream_is_written_in_many_chunks(io: Io, _: Arc<World>) {
     let writer = server.clone();
     io.spawn(Class::Foreground, async move { writer.write(chunks).await.unwrap() });
     assert!(read_exactly(&client, whole.len(), 1 << 16).await == whole[..]);
-    // A read extends what the buffer holds.
+    // A read appends to the buffer's existing content.
     server.write(vec![Bytes::from_static(b"world")]).await.unwrap();
     let mut buffer = BytesMut::with_capacity(64);
     buffer.extend_from_slice(b"hello ");
@@ -484,7 +484,7 @@ async fn a_shutdown_wakes_the_reader_here_and_there(io: Io, _: Arc<World>) {
 async fn a_dropped_stream_reaches_the_peer(io: Io, _: Arc<World>) {
     on_core_0!(io);
     let (server, client) = pair(&io).await;
-    // A read that was under way must not keep the connection open.
+    // A dropped pending read must not keep the connection open.
     let reader = server.clone();
     start_and_drop(&io, async move { drop(reader.read(BytesMut::with_capacity(8)).await) }).await;
     drop(server);
@@ -505,7 +505,7 @@ async fn the_end_of_a_peer_is_seen_behind_what_it_sent(io: Io, _: Arc<World>) {
     assert_eq!(read.unwrap(), 6);
 }
 
-/// A dropped accept may take a connection with it, and then closes it; the next one is accepted.
+/// A dropped accept may consume and close one connection. The next connection must be accepted.
 async fn a_dropped_accept_takes_one_connection_at_most(io: Io, _: Arc<World>) {
     on_core_0!(io);
     let listener = Rc::new(io.listen("127.0.0.1:0".parse().unwrap()).await.unwrap());
@@ -541,7 +541,7 @@ async fn a_refused_connection_is_an_error(io: Io, _: Arc<World>) {
     assert!(io.connect(address).await.is_err());
 }
 
-/// The next message, one at a time.
+/// Wraps a mailbox to receive one message at a time.
 struct Inbox {
     mailbox: Mailbox<Message>,
     arrived: VecDeque<Message>,
@@ -577,7 +577,7 @@ async fn messages_arrive_in_order_both_ways(io: Io, world: Arc<World>) {
         if number % 64 == 0 {
             io.yield_now().await;
         }
-        // Never further ahead than the window, as a bounded sender is.
+        // Stay at most 1000 messages ahead, like a sender with flow control.
         while received + 1000 < number {
             assert_eq!(inbox.number().await, received);
             received += 1;
@@ -587,7 +587,7 @@ async fn messages_arrive_in_order_both_ways(io: Io, world: Arc<World>) {
         assert_eq!(inbox.number().await, received);
         received += 1;
     }
-    // To itself as well.
+    // A core can also send to itself.
     inbox.mailbox.send(&io, io.core(), Message::Number(7));
     assert_eq!(inbox.number().await, 7);
 }
@@ -597,7 +597,7 @@ async fn a_message_wakes_a_sleeping_core(io: Io, world: Arc<World>) {
     let other = 1 - io.core();
     for round in 0..2000 {
         if io.core() == 0 {
-            // Now and then the other core gets the time to fall asleep; at other times it is just about to.
+            // Sometimes let the other core fall asleep; otherwise race with it going to sleep.
             if round % 10 == 0 {
                 io.sleep(Duration::from_micros(io.random_u64() % 300)).await;
             }
@@ -628,10 +628,10 @@ async fn a_connection_moves_between_cores(io: Io, world: Arc<World>) {
         assert_eq!(inbox.number().await, 1);
         return;
     }
-    let Message::Address(address) = inbox.next().await else { panic!("the address comes first") };
+    let Message::Address(address) = inbox.next().await else { panic!("expected the listener's address") };
     let client = io.connect(address).await.unwrap();
     client.write(vec![Bytes::from_static(b"first")]).await.unwrap();
-    let Message::Stream(detached) = inbox.next().await else { panic!("then the connection") };
+    let Message::Stream(detached) = inbox.next().await else { panic!("expected the detached connection") };
     let server = io.adopt(detached);
     client.write(vec![Bytes::from_static(b"second")]).await.unwrap();
     assert_eq!(read_exactly(&server, 6, 6).await, b"second");
@@ -658,7 +658,7 @@ async fn tasks_left_behind_are_dropped(io: Io, world: Arc<World>) {
     io.yield_now().await;
 }
 
-/// Single small operations with random pauses, each waited for: what finds a lost wake-up.
+/// Detects lost wake-ups by awaiting small operations one at a time, with random pauses.
 async fn many_small_operations_with_pauses(io: Io, world: Arc<World>) {
     let rounds: u64 = std::env::var("CORELOG_SOAK").map_or(20_000, |rounds| rounds.parse().unwrap());
     let mut inbox = Inbox::new(&io, &world);
@@ -696,7 +696,7 @@ async fn many_small_operations_with_pauses(io: Io, world: Arc<World>) {
             _ => {}
         }
     }
-    // Both end together, so that nobody sends to a core that is gone.
+    // Finish together, so that neither core sends to one that has exited.
     inbox.mailbox.send(&io, other, Message::Number(u64::MAX));
     let mut last = 0;
     while last != u64::MAX {

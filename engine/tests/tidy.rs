@@ -1,9 +1,10 @@
-//! What no compiler checks: the direction of the layers, where sockets and threads may be made, and that the README speaks of files that exist.
+//! Repository checks that the compiler cannot make: module layering, where sockets and threads may be created, and that
+//! documented paths exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The engine's layers from the lowest: a module uses only those of lower ones. Siblings do not know each other.
+/// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
 const LAYERS: &[&[&str]] = &[
     &["limits", "planted", "golden"],
     &["accounts"],
@@ -31,7 +32,7 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] }).collect()
 }
 
-/// The source without its tests, wherever they stand, and without comments.
+/// Returns a file's source without comment lines and `#[cfg(test)]` items.
 fn code_of(file: &Path) -> String {
     let text = std::fs::read_to_string(file).expect("a source file");
     let is_code = |line: &&str| !line.trim_start().starts_with("//");
@@ -44,7 +45,7 @@ fn code_of(file: &Path) -> String {
     code + rest
 }
 
-/// Where the item at the front ends: with a semicolon, or with its last brace.
+/// Returns the length of the first item in `text`, up to its semicolon or closing brace.
 fn end_of_item(text: &str) -> usize {
     let mut depth = 0;
     for (at, c) in text.char_indices() {
@@ -61,12 +62,12 @@ fn end_of_item(text: &str) -> usize {
     text.len()
 }
 
-/// The modules below a source folder, by their paths, with their code; tests are none.
+/// Returns the code of each non-test module under `folder`, by module path.
 fn modules(folder: &str) -> BTreeMap<Vec<String>, String> {
     let source = root().join(folder);
     let mut modules = BTreeMap::new();
     for file in sources(&source) {
-        let path = file.strip_prefix(&source).expect("it is below").with_extension("");
+        let path = file.strip_prefix(&source).expect("the file is inside the source folder").with_extension("");
         let mut parts: Vec<String> = path.iter().map(|part| part.to_string_lossy().into_owned()).collect();
         if parts.iter().any(|part| part.starts_with("tests") || part == "main") {
             continue;
@@ -77,7 +78,7 @@ fn modules(folder: &str) -> BTreeMap<Vec<String>, String> {
     modules
 }
 
-/// The paths that code of the module `here` names, from the root of its crate.
+/// Returns the `crate::` and `super::` paths used in module `here`, resolved from the crate root.
 fn named(code: &str, here: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for (at, root) in code.match_indices("crate::").chain(code.match_indices("super::")) {
@@ -90,7 +91,7 @@ fn named(code: &str, here: &[String]) -> Vec<Vec<String>> {
     found
 }
 
-/// Collects the paths of what follows `path`: a name and what follows it, or several in braces.
+/// Parses the path or brace group at the start of `text` and adds each result, prefixed with `path`, to `found`.
 fn collect(text: &str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) {
     if let Some(group) = text.strip_prefix('{') {
         let (mut depth, mut begun) = (0, 0);
@@ -136,7 +137,7 @@ fn layers_point_one_way() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let all: BTreeSet<_> = modules("engine/src").into_keys().filter_map(|path| path.first().cloned()).collect();
-    assert!(all.iter().all(|top| rank(top).is_some()), "each has its layer: {all:?}");
+    assert!(all.iter().all(|top| rank(top).is_some()), "every top-level module must be listed in LAYERS: {all:?}");
 }
 
 /// Maps each name that `log/mod.rs` imports or re-exports from one of its folders to that folder.
@@ -243,8 +244,8 @@ fn no_modules_of_the_server_form_a_circle() {
     };
     let mut left: BTreeMap<_, _> = modules.iter().map(|(here, code)| (here.clone(), uses(here, code))).collect();
     left.remove(&Vec::new());
-    assert!(left.values().map(BTreeSet::len).sum::<usize>() > 100, "the uses are found");
-    // What uses nobody that is left is in no circle.
+    assert!(left.values().map(BTreeSet::len).sum::<usize>() > 100, "the parser found too few dependencies");
+    // A module that uses none of the remaining modules is not part of a cycle.
     while let Some(free) = left.iter().find(|(_, uses)| uses.iter().all(|used| !left.contains_key(used))) {
         let free = free.0.clone();
         left.remove(&free);
@@ -252,9 +253,8 @@ fn no_modules_of_the_server_form_a_circle() {
     assert!(left.is_empty(), "{left:#?}");
 }
 
-/// Where sockets and threads of the standard library may be used: in the backend of Io, and where the metrics are served
-/// and the log is written, on threads beside the cores.
-/// The client of `corelog cluster` is a process of its own, and no part of a broker.
+/// Paths that may use standard library sockets and threads: the `Io` backend, the metrics and logging threads, and the
+/// `corelog cluster` client, which runs outside the broker.
 const BESIDE_IO: [&str; 5] = [
     "server/src/admin/mod.rs",
     "engine/src/io/ring",
@@ -268,7 +268,7 @@ fn only_the_metrics_and_the_log_go_round_io() {
     let mut wrong = Vec::new();
     for file in ["engine/src", "server/src"].into_iter().flat_map(|folder| sources(&root().join(folder))) {
         let code = code_of(&file);
-        let path = file.strip_prefix(root()).expect("it is below the root");
+        let path = file.strip_prefix(root()).expect("the file is inside the workspace");
         let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_beside("];
         if !BESIDE_IO.iter().any(|allowed| path.starts_with(allowed)) && uses.iter().any(|used| code.contains(used)) {
             wrong.push(path.display().to_string());
@@ -283,7 +283,7 @@ fn paths_of_the_readme_exist() {
     let quoted = readme.split('`').skip(1).step_by(2);
     let folders = ["engine/", "server/", "loadgen/", "scripts/", "bench-results/", ".ci/"];
     let paths: Vec<_> = quoted.filter(|path| folders.iter().any(|folder| path.starts_with(folder))).collect();
-    assert!(paths.len() > 15, "the README names the walk");
+    assert!(paths.len() > 15, "too few documented paths were found");
     let missing: Vec<_> = paths.into_iter().filter(|path| !root().join(path).exists()).collect();
-    assert!(missing.is_empty(), "the README names what is not there: {missing:?}");
+    assert!(missing.is_empty(), "documented paths do not exist: {missing:?}");
 }

@@ -1,17 +1,16 @@
-//! Turns `src/protocol/schema/*.schema` into Rust: the wire messages, the table of APIs, and, for the
-//! tests, generators of random messages.
+//! Generates Rust code from the protocol's `.schema` files: the message types, the API table, and random message
+//! generators for tests.
 //!
-//! Invariant: the schema is the only source of facts about Kafka's messages; this program knows how
-//! to write Rust and nothing about any one message. A schema it does not understand stops the build
-//! with the line at fault.
-#![allow(clippy::disallowed_methods, reason = "a build script runs before there is an Io to go through")]
+//! Invariant: the schema files are the only source of information about Kafka's messages; the generator has no
+//! knowledge of individual messages. An invalid schema fails the build and reports the offending line.
+#![allow(clippy::disallowed_methods, reason = "build scripts cannot use Io")]
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 /// `writeln!` into a `String`.
 macro_rules! line {
-    ($out:expr, $($arg:tt)*) => { writeln!($out, $($arg)*).expect("a String takes every write") };
+    ($out:expr, $($arg:tt)*) => { writeln!($out, $($arg)*).expect("writing to a String cannot fail") };
 }
 
 #[path = "build/schema.rs"]

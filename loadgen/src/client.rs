@@ -1,7 +1,6 @@
-//! A Kafka client as small as can be: a connection, the versions its broker speaks, and the few requests that
-//! prepare a run.
+//! A minimal Kafka client: connections, version negotiation, and the few requests needed to set up a run.
 //!
-//! Invariant: a request goes out in the highest version that both sides know. Does not know load.
+//! Invariant: each request uses the highest API version that both sides support.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,56 +21,56 @@ use futures_lite::future;
 use crate::config::resolve;
 use crate::tls;
 
-/// What this client calls itself.
+/// The client id sent in every request.
 pub(crate) const CLIENT_ID: &str = "loadgen";
-/// The largest answer that is read.
+/// Maximum response size in bytes.
 const MAX_FRAME: usize = 1 << 30;
-/// Room for a read, if the frame's size is not known.
+/// Read buffer size in bytes when the size of the next frame is unknown.
 const READ_BYTES: usize = 64 << 10;
-/// How long a new topic may take to have leaders.
+/// How long to wait for a new topic's partitions to get leaders.
 const LEADERS_PATIENCE: Duration = Duration::from_secs(30);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// How long an answer may take, beyond what was asked for, before the run has failed.
+/// How long a response may take, beyond any requested wait, before the run fails.
 pub(crate) const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Timestamps that ListOffsets takes for the two ends of a partition.
+/// The ListOffsets timestamp for the end of a partition. `EARLIEST` selects its start.
 pub(crate) const LATEST: i64 = -1;
 pub(crate) const EARLIEST: i64 = -2;
 
-/// The name of an error code.
+/// Returns the name of a Kafka error code, or its number if it is unknown.
 pub(crate) fn error_name(code: i16) -> String {
     ErrorCode::from_code(code).map_or_else(|| format!("error {code}"), |error| error.name().to_owned())
 }
 
-/// The versions that a broker speaks.
+/// The version range that a broker supports for each API key.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Versions(BTreeMap<i16, (i16, i16)>);
 
 impl Versions {
-    /// The highest version of the API that both sides know.
+    /// Returns the highest version of the API that both the broker and loadgen support.
     pub(crate) fn highest(&self, key: ApiKey) -> Result<i16> {
         let ours = key.versions();
-        let (min, max) = *self.0.get(&key.code()).with_context(|| format!("the broker has no {}", key.name()))?;
+        let (min, max) = *self.0.get(&key.code()).with_context(|| format!("the broker does not support {}", key.name()))?;
         let version = max.min(*ours.end());
-        ensure!(version >= min.max(*ours.start()), "the broker speaks {} {min} to {max}, loadgen {ours:?}", key.name());
+        ensure!(version >= min.max(*ours.start()), "no common version: the broker supports {} versions {min} to {max}, loadgen supports {ours:?}", key.name());
         Ok(version)
     }
 }
 
-/// The reading half: cuts what arrives into frames.
+/// The read half of a connection, which splits the stream into frames.
 pub(crate) struct FrameReader {
     stream: Stream,
     buffer: BytesMut,
 }
 
 impl FrameReader {
-    /// Reads from `stream`, alone.
+    /// Creates the reader. Nothing else may read from `stream`.
     pub(crate) fn new(stream: Stream) -> FrameReader {
         FrameReader { stream, buffer: BytesMut::with_capacity(READ_BYTES) }
     }
 
-    /// The next frame; none if the peer has closed the connection between frames. Its future is not to be
-    /// dropped: what was read would be lost.
+    /// Reads the next frame. Returns `None` if the peer closed the connection between frames. Not cancel-safe: dropping
+    /// the future loses buffered data.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
             if let Some(frame) = next_frame(&mut self.buffer, MAX_FRAME)? {
@@ -86,7 +85,7 @@ impl FrameReader {
             self.buffer = buffer;
             match result {
                 Ok(0) if self.buffer.is_empty() => return Ok(None),
-                Ok(0) => bail!("the broker closed the connection inside an answer"),
+                Ok(0) => bail!("the broker closed the connection in the middle of a response"),
                 Ok(_) => {}
                 Err(error) => return Err(error).context("reading from the broker"),
             }
@@ -94,16 +93,16 @@ impl FrameReader {
     }
 }
 
-/// Reads an answer to a request of `R` in `version`: its correlation id and its body.
+/// Decodes the response to a request of type `R`. Returns its correlation id and body.
 pub(crate) fn decode<'r, R: Request<'static>>(frame: &'r [u8], version: i16) -> Result<(i32, R::Response<'r>)> {
     let mut d = Decoder::new(frame);
     let header = ResponseHeader::decode(&mut d, R::API_KEY, version)?;
-    let body = R::Response::decode(&mut d, version).with_context(|| format!("an answer to {} {version}", R::NAME))?;
+    let body = R::Response::decode(&mut d, version).with_context(|| format!("decoding the response to {} version {version}", R::NAME))?;
     d.finish()?;
     Ok((header.correlation_id, body))
 }
 
-/// A connection that has learnt what its broker speaks.
+/// A broker connection with negotiated API versions.
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
     pub(crate) reader: FrameReader,
@@ -113,14 +112,14 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects, and asks for the versions.
+    /// Connects to `address` and fetches the broker's API versions.
     pub(crate) async fn open(io: &Io, address: SocketAddr) -> Result<Connection> {
         let stream = io.connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
-        let stream = tls::begin(stream).await.with_context(|| format!("no TLS with {address}"))?;
+        let stream = tls::begin(stream).await.with_context(|| format!("TLS handshake with {address} failed"))?;
         let reader = FrameReader::new(stream.clone());
         let mut connection =
             Connection { stream, reader, versions: Versions::default(), io: io.clone(), correlation_id: 0 };
-        connection.versions = connection.ask_versions().await.context("asking the broker for its versions")?;
+        connection.versions = connection.ask_versions().await.context("requesting the broker's API versions")?;
         Ok(connection)
     }
 
@@ -129,7 +128,7 @@ impl Connection {
             client_software_name: CLIENT_ID.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
         };
-        // A broker that knows less answers in version 0, whatever it was asked in (KIP-511).
+        // A broker that does not support this request version responds in version 0 (KIP-511).
         for version in [3, 0] {
             let frame = self.exchange(&request, version).await?;
             let unsupported = i16::from(ErrorCode::UnsupportedVersion);
@@ -143,31 +142,31 @@ impl Connection {
             };
             return Ok(Versions(answer.api_keys.iter().map(of).collect()));
         }
-        bail!("the broker answers no version of ApiVersions")
+        bail!("the broker rejected every ApiVersions version that was tried")
     }
 
-    /// Sends one request and waits for its answer's frame.
+    /// Sends one request and returns the response frame.
     async fn exchange<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<Bytes> {
         self.correlation_id += 1;
         let chunks = request_frame(version, self.correlation_id, Some(CLIENT_ID), request)?;
         self.stream.write(chunks).await.context("writing to the broker")?;
         let frame = self.next_frame(ANSWER_PATIENCE).await?;
         let answered = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
-        ensure!(answered == Some(self.correlation_id), "an answer to another request");
+        ensure!(answered == Some(self.correlation_id), "the response has an unexpected correlation id");
         Ok(frame)
     }
 
-    /// The next answer's frame, if it comes in time: without it the connection is of no more use.
+    /// Reads the next response frame within `timeout`. After an error the connection is unusable.
     pub(crate) async fn next_frame(&mut self, patience: Duration) -> Result<Bytes> {
         let late = async {
             self.io.sleep(patience).await;
-            bail!("no answer within {} s", patience.as_secs())
+            bail!("no response within {} s", patience.as_secs())
         };
         let frame = future::or(self.reader.next(), late).await?;
         frame.context("the broker closed the connection")
     }
 
-    /// Sends a request in the highest version; gives the answer's frame and the version.
+    /// Sends a request in the highest common version. Returns the response frame and that version.
     async fn call<'q, R: Request<'q>>(&mut self, request: &R) -> Result<(Bytes, i16)> {
         let version = self.versions.highest(R::API_KEY)?;
         let frame =
@@ -175,7 +174,7 @@ impl Connection {
         Ok((frame, version))
     }
 
-    /// Creates a topic; false if it is there already.
+    /// Creates a topic. Returns false if it already exists.
     pub(crate) async fn create_topic(
         &mut self,
         name: &str,
@@ -184,7 +183,7 @@ impl Connection {
         configs: &[String],
     ) -> Result<bool> {
         let config = |text: &'_ String| {
-            let (name, value) = text.split_once('=').expect("settings are validated");
+            let (name, value) = text.split_once('=').expect("--topic-config was validated as NAME=VALUE");
             CreatableTopicConfig { name: name.to_owned().into(), value: Some(value.to_owned().into()) }
         };
         let topic = CreatableTopic {
@@ -197,7 +196,7 @@ impl Connection {
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
         let (frame, version) = self.call(&request).await?;
         let (_, answer) = decode::<CreateTopicsRequest<'static>>(&frame, version)?;
-        let result = answer.topics.first().context("an answer without the topic")?;
+        let result = answer.topics.first().context("the CreateTopics response has no result for the topic")?;
         let is_there = result.error_code == i16::from(ErrorCode::TopicAlreadyExists);
         if result.error_code != 0 && !is_there {
             let message = result.error_message.as_deref().unwrap_or_default();
@@ -206,7 +205,8 @@ impl Connection {
         Ok(!is_there)
     }
 
-    /// The topic, once all its partitions have leaders. One that was just `created` may take a while to be known.
+    /// Returns the topic's metadata once every partition has a leader. If the topic was just `created`, also waits for
+    /// it to appear.
     pub(crate) async fn topic(&mut self, io: &Io, name: &str, created: bool) -> Result<Topic> {
         let unknown = i16::from(ErrorCode::UnknownTopicOrPartition);
         let patience = io.now() + LEADERS_PATIENCE;
@@ -215,7 +215,7 @@ impl Connection {
             match attempt {
                 Ok(topic) => return Ok(topic),
                 Err(error) if error == unknown && !created => {
-                    bail!("there is no topic {name:?}: loadgen produce --create N makes it, with N partitions")
+                    bail!("there is no topic {name:?}; create it with N partitions using loadgen produce --create N")
                 }
                 Err(error) if io.now() >= patience => bail!("topic {name:?}: {}", error_name(error)),
                 Err(_) => io.sleep(RETRY_EVERY).await,
@@ -223,7 +223,7 @@ impl Connection {
         }
     }
 
-    /// The topic, or an error code that may pass.
+    /// Requests the topic's metadata once. The inner error is a retriable error code.
     async fn ask_topic(&mut self, name: &str) -> Result<Result<Topic, i16>> {
         let topic = MetadataRequestTopic { name: Some(name.into()), ..Default::default() };
         let request =
@@ -233,9 +233,9 @@ impl Connection {
         read_topic(&answer, name)
     }
 
-    /// An id and an epoch for an idempotent producer.
+    /// Obtains a producer id and epoch for an idempotent producer.
     pub(crate) async fn init_producer_id(&mut self, io: &Io) -> Result<(i64, i16)> {
-        // By the schema's default it would be empty, which is none that there may be.
+        // The schema's default is the empty string, which is not a valid transactional id.
         let transactional_id = None;
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
         let patience = io.now() + LEADERS_PATIENCE;
@@ -250,7 +250,7 @@ impl Connection {
         }
     }
 
-    /// The offsets of the partitions at [`LATEST`] or [`EARLIEST`], in the partitions' order.
+    /// Returns the [`LATEST`] or [`EARLIEST`] offset of each of `partitions`, in the same order.
     pub(crate) async fn list_offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64) -> Result<Vec<i64>> {
         let of = |&partition_index: &i32| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
         let topic = ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(of).collect() };
@@ -269,22 +269,22 @@ impl Connection {
             );
             offsets.insert(index, partition.offset);
         }
-        let offset = |index| offsets.get(index).copied().with_context(|| format!("no offset of partition {index}"));
+        let offset = |index| offsets.get(index).copied().with_context(|| format!("the ListOffsets response has no offset for partition {index}"));
         partitions.iter().map(offset).collect()
     }
 }
 
-/// A topic as the cluster describes it.
+/// A topic's name, id and partition leaders.
 #[derive(Debug, Clone)]
 pub(crate) struct Topic {
     pub(crate) name: String,
-    /// Zero from brokers that have no ids.
+    /// The topic id; zero if the broker does not support topic ids.
     pub(crate) id: Uuid,
     /// The address of each partition's leader, by partition.
     pub(crate) leaders: BTreeMap<i32, SocketAddr>,
 }
 
-/// Completes when all leaders of a topic that was just created know that they are: the metadata may say so earlier.
+/// Waits until every leader of a new topic serves its partitions. The metadata may name a leader before it is ready.
 pub(crate) async fn leaders_ready(io: &Io, topic: &Topic) -> Result<()> {
     let patience = io.now() + LEADERS_PATIENCE;
     for lane in deal(&topic.leaders, topic.leaders.len())? {
@@ -301,7 +301,7 @@ pub(crate) async fn leaders_ready(io: &Io, topic: &Topic) -> Result<()> {
 
 fn read_topic(answer: &MetadataResponse<'_>, name: &str) -> Result<Result<Topic, i16>> {
     let topic = answer.topics.iter().find(|topic| topic.name.as_deref() == Some(name));
-    let topic = topic.with_context(|| format!("the broker does not answer for topic {name:?}"))?;
+    let topic = topic.with_context(|| format!("the Metadata response does not include topic {name:?}"))?;
     if topic.error_code != 0 {
         let passing = ErrorCode::from_code(topic.error_code).is_some_and(ErrorCode::retriable);
         ensure!(passing, "topic {name:?}: {}", error_name(topic.error_code));
@@ -320,27 +320,27 @@ fn read_topic(answer: &MetadataResponse<'_>, name: &str) -> Result<Result<Topic,
     Ok(Ok(Topic { name: name.to_owned(), id: topic.topic_id, leaders }))
 }
 
-/// What one connection has to do: a broker, and partitions that it leads.
+/// The work of one connection: a broker and some of the partitions it leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Lane {
     pub(crate) address: SocketAddr,
     pub(crate) partitions: Vec<i32>,
-    /// Whether another lane has some of the partitions too.
+    /// Whether other connections may use the same partitions.
     pub(crate) shared: bool,
 }
 
-/// Deals `partitions` out to `connections` connections, each to a partition's leader. A broker gets
-/// connections in turn; if it has more of them than partitions, several share one.
+/// Distributes `partitions` over `connections` connections to their leaders. The connections are divided evenly among
+/// the brokers. If a broker gets more connections than it has partitions, some share a partition.
 ///
 /// # Errors
-/// If there are fewer connections than brokers that lead something.
+/// If there are no partitions, or fewer connections than leaders.
 pub(crate) fn deal(partitions: &BTreeMap<i32, SocketAddr>, connections: usize) -> Result<Vec<Lane>> {
     let mut brokers: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
     for (&partition, &leader) in partitions {
         brokers.entry(leader).or_default().push(partition);
     }
     ensure!(!brokers.is_empty(), "there are no partitions to use");
-    ensure!(connections >= brokers.len(), "{} brokers lead the partitions: use as many --connections", brokers.len());
+    ensure!(connections >= brokers.len(), "the partitions are led by {} brokers; use at least that many --connections", brokers.len());
     let mut lanes = Vec::new();
     for (place, (&address, led)) in brokers.iter().enumerate() {
         let own = connections / brokers.len() + usize::from(place < connections % brokers.len());

@@ -1,7 +1,6 @@
-//! The command line: what `loadgen produce` and `loadgen consume` are told, and whether it makes sense.
+//! Parses and validates the command line of `loadgen produce` and `loadgen consume`.
 //!
-//! Invariant: after [`Cli::validate`] every number is within its bounds and no two options contradict each
-//! other. Knows nothing of brokers.
+//! Invariant: after [`Cli::validate`], every number is in range and no two options conflict.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -16,36 +15,38 @@ use serde::Serialize;
 
 use crate::payload::{self, Filler};
 
-/// Most connections of one run.
+/// Maximum number of connections in a run.
 const MAX_CONNECTIONS: usize = 10_000;
-/// Most requests in flight on one connection.
+/// Maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 10_000;
-/// Most requests that an idempotent producer may have in flight: a broker remembers that many batches.
+/// Maximum in-flight requests for an idempotent producer. Brokers remember only this many batches for deduplication.
 const MAX_IDEMPOTENT_IN_FLIGHT: usize = 5;
-/// The largest record and batch; brokers refuse them much earlier (`message.max.bytes`).
+/// Maximum size of a record or batch in bytes. Brokers normally have a much lower limit (`message.max.bytes`).
 const MAX_BATCH_BYTES: usize = 64 << 20;
-/// The longest run, in seconds.
+/// Maximum duration of a run, in seconds.
 const MAX_SECONDS: f64 = 30.0 * 86_400.0;
 
-const EXAMPLES: &str = "\
-Examples:
-  As fast as the broker takes 1 KiB records, in 64 KiB batches, over 4 connections, for 10 s after 2 s of warm-up:
+const EXAMPLES: &str = "Examples:
+  Maximum throughput with 1 KiB records in 64 KiB batches over 4 connections, for 10 s after 2 s of warm-up:
     loadgen produce --bootstrap localhost:9092 --topic t --create 6 --duration 10 --warmup 2
-  Latency at a fixed rate (open loop): 50 000 records/s arriving at random, 10 in each request:
+
+  Latency at a fixed rate (open loop), with 50,000 records/s arriving at random and 10 records per request:
     loadgen produce --bootstrap localhost:9092 --topic t --rate 50000 --arrival poisson --batch-records 10
-  Read everything that is there, verify it, and stop at the end:
+
+  Read and verify all existing records, then stop:
     loadgen consume --bootstrap localhost:9092 --topic t --from earliest --until-end
-  With the broker's processor time per GB, a report and a histogram:
+
+  Also measure the broker's CPU time per GB, and write a report and a histogram:
     loadgen produce ... --broker-pid 4242 --json run.json --hgrm run.hgrm
 
-The exit status is 1, and the last line FAILED, if any acknowledgement or record is wrong, if one is missing
-between others, or if the broker does not keep up with --rate. That none is missing at the end only
---until-end --records N can tell: with as many as were acknowledged.";
+loadgen prints FAILED and exits with status 1 if an acknowledgement or record is wrong, if a sequence has a gap, or if
+the broker does not keep up with --rate. To also detect records missing at the end of a partition, consume with
+--until-end --records N, where N is the number of acknowledged records.";
 
 /// Load generator for any Kafka broker.
 ///
-/// It writes records that say who wrote them, when they were due and what they contain, checks every
-/// acknowledgement and every record that it reads back, and reports throughput and latency.
+/// Each record carries its producer, sequence number, scheduled send time and a checksum. loadgen verifies every
+/// acknowledgement and every record it reads, and reports throughput and latency.
 #[derive(Debug, Parser)]
 #[command(name = "loadgen", version, after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub(crate) struct Cli {
@@ -57,57 +58,57 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Write records: at a fixed rate (open loop, --rate), or as fast as the broker acknowledges
     Produce(ProduceArgs),
-    /// Read the records that `produce` wrote, and verify each
+    /// Read and verify records written by `loadgen produce`
     Consume(ConsumeArgs),
 }
 
-/// What both commands understand.
+/// Options shared by `produce` and `consume`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Common {
-    /// Any broker of the cluster
+    /// Address of any broker in the cluster
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) bootstrap: String,
-    /// Speak TLS, and believe brokers whose certificates this PEM has signed for the host of --bootstrap
+    /// Connect with TLS, trusting the CA certificates in this PEM file. Broker certificates must be valid for the
+    /// --bootstrap host
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_ca: Option<std::path::PathBuf>,
-    /// The topic
+    /// Topic to write to or read from
     #[arg(long)]
     pub(crate) topic: String,
-    /// Only these partitions, such as 0-5,7 (default: all of the topic)
+    /// Partitions to use, such as 0-5,7 [default: all]
     #[arg(long, value_name = "LIST")]
     pub(crate) partitions: Option<IndexList>,
-    /// TCP connections; partitions are dealt out to them, those of a broker to its connections
+    /// Total number of TCP connections. Each broker's partitions are divided among the connections to that broker
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub(crate) connections: usize,
-    /// Processors to run on, such as 0,2-3: a thread with a ring of its own is pinned to each (default: one
-    /// thread, wherever the system puts it)
+    /// CPUs to run on, such as 0,2-3, with one thread pinned to each [default: one unpinned thread]
     #[arg(long, value_name = "LIST")]
     pub(crate) cores: Option<IndexList>,
-    /// How long a thread looks for events before it sleeps; buys precision with processor time
+    /// How long an idle thread busy-polls before sleeping. Improves timing precision at the cost of CPU time
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0)]
     pub(crate) spin_us: u64,
-    /// How long to measure
+    /// Duration of the measurement, excluding warm-up
     #[arg(long, value_name = "SECONDS")]
     pub(crate) duration: Option<f64>,
-    /// How long to run before measuring
+    /// Warm-up time before the measurement starts
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0)]
     pub(crate) warmup: f64,
-    /// Stop after so many records, warm-up included (produce: rounded up to whole requests)
+    /// Stop after this many records, including warm-up. When producing, the count is rounded up to whole requests
     #[arg(long, value_name = "N")]
     pub(crate) records: Option<u64>,
-    /// Seed of arrival times and payload; the same seed gives the same schedule and the same bytes
+    /// Random seed for arrival times and payloads. The same seed gives the same schedule and payload bytes
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Process of the broker on this machine: its processor time is reported per GB and per million records
+    /// Process id of a broker on this machine. Its CPU time is reported per GB and per million records
     #[arg(long, value_name = "PID")]
     pub(crate) broker_pid: Option<u32>,
-    /// Write a report here: command, machine, summary, and a row for each second
+    /// Write a JSON report with the command, machine details, summary and per-second results
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write the latency distribution here, in HdrHistogram's text form, in milliseconds
+    /// Write the latency distribution in HdrHistogram text format, in milliseconds
     #[arg(long, value_name = "FILE")]
     pub(crate) hgrm: Option<PathBuf>,
-    /// Print no line each second
+    /// Do not print a progress line every second
     #[arg(long)]
     pub(crate) quiet: bool,
 }
@@ -117,65 +118,65 @@ pub(crate) struct ProduceArgs {
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: Common,
-    /// Create the topic with N partitions, unless it is there
+    /// Create the topic with N partitions if it does not exist
     #[arg(long, value_name = "N")]
     pub(crate) create: Option<i32>,
-    /// Replicas of a created topic (-1: the broker's default)
+    /// Replication factor for --create; -1 uses the broker's default
     #[arg(long, value_name = "N", default_value_t = -1, requires = "create", allow_negative_numbers = true)]
     pub(crate) replication_factor: i16,
-    /// Config of a created topic, such as flush.messages=1; may be given several times
+    /// Topic config for --create, such as flush.messages=1. May be repeated
     #[arg(long, value_name = "NAME=VALUE", requires = "create")]
     pub(crate) topic_config: Vec<String>,
-    /// Size of a record's value; at least 32, which hold what is verified
+    /// Size of each record value. The minimum is 32, the size of the verification header
     #[arg(long, value_name = "BYTES", default_value_t = 1024)]
     pub(crate) record_bytes: usize,
-    /// Records in a batch
+    /// Number of records per batch
     #[arg(long, value_name = "N", conflicts_with_all = ["batch_bytes", "records_per_request"])]
     pub(crate) batch_records: Option<usize>,
-    /// As many records in a batch as fit into so many bytes, at least one [default: 65536]
+    /// Fill each batch with as many records as fit in this size, but at least one [default: 65536]
     #[arg(long, value_name = "BYTES", conflicts_with = "records_per_request")]
     pub(crate) batch_bytes: Option<usize>,
-    /// Records in a request, evenly over its batches; another way to say --batch-records
+    /// Number of records per request, divided evenly among its batches. An alternative to --batch-records
     #[arg(long, value_name = "N")]
     pub(crate) records_per_request: Option<usize>,
-    /// Batches in a request, each for another partition
+    /// Number of partitions in each request, with one batch per partition
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) partitions_per_request: usize,
-    /// Most unacknowledged requests on a connection
+    /// Maximum number of unacknowledged requests per connection
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub(crate) in_flight: usize,
-    /// Which acknowledgement to ask for: all, 1, or 0 for none (then nothing can be verified here)
+    /// Required acknowledgements: all, 1 or 0. With 0, the producer cannot verify anything
     #[arg(long, default_value = "all")]
     pub(crate) acks: Acks,
-    /// Records per second over all connections, whatever the broker does (open loop). A schedule of requests
-    /// is made; the records of a request are due together, and latency counts from then, also if the request
-    /// could not be sent in time. Without --rate each connection sends as soon as --in-flight allows, and
-    /// latency counts from the send
+    /// Send this many records per second in total, regardless of how fast the broker responds (open loop). Latency is
+    /// measured from each request's scheduled time, even if it is sent late. Without --rate, each connection sends as
+    /// fast as --in-flight allows, and latency is measured from the send
     #[arg(long, value_name = "RECORDS/S")]
     pub(crate) rate: Option<f64>,
-    /// How requests are spread over time, with --rate
+    /// Distribution of request times when --rate is set
     #[arg(long, value_enum, default_value_t = Arrival::Uniform, requires = "rate")]
     pub(crate) arrival: Arrival,
-    /// Requests that are due at once, with --arrival burst
+    /// Number of requests per burst, for --arrival burst
     #[arg(long, value_name = "N", default_value_t = 16)]
     pub(crate) burst: u32,
-    /// Codec of the batches: none, gzip, snappy, lz4 or zstd
+    /// Compression codec: none, gzip, snappy, lz4 or zstd
     #[arg(long, default_value = "none", value_parser = parse_codec)]
     #[serde(serialize_with = "codec_name")]
     pub(crate) compression: Codec,
-    /// What records are filled with: random does not compress, text does by about 3, zeros vanish
+    /// Record contents: random is incompressible, text compresses about 3:1, and zeros compresses almost completely
     #[arg(long, value_enum, default_value_t = Filler::Random)]
     pub(crate) payload: Filler,
-    /// Give each record one of so many keys, at random, as a compacted topic wants it; `consume` misses what was compacted
+    /// Give each record one of N random keys, as compacted topics require. `consume` reports records removed by
+    /// compaction as missing
     #[arg(long, value_name = "N")]
     pub(crate) keys: Option<u64>,
-    /// Be an idempotent producer on each connection (producer id, sequence numbers)
+    /// Use an idempotent producer on each connection
     #[arg(long)]
     pub(crate) idempotent: bool,
-    /// Others write to these partitions too: acknowledged offsets may have gaps, and must only increase
+    /// Allow for other producers on the same partitions: acknowledged offsets must increase, but may have gaps
     #[arg(long)]
     pub(crate) shared: bool,
-    /// How long to wait for an acknowledgement before the run has failed
+    /// Fail the run if an acknowledgement takes longer than this
     #[arg(long, value_name = "SECONDS", default_value_t = 30.0)]
     pub(crate) ack_timeout: f64,
 }
@@ -185,22 +186,22 @@ pub(crate) struct ConsumeArgs {
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: Common,
-    /// Where to start in each partition
+    /// Where to start reading each partition
     #[arg(long, value_enum, default_value_t = From::Earliest)]
     pub(crate) from: From,
-    /// Stop at the end that the partitions had at the start
+    /// Stop at the end offsets that the partitions had when the run started
     #[arg(long)]
     pub(crate) until_end: bool,
-    /// Most bytes of one answer
+    /// Maximum size of a fetch response
     #[arg(long, value_name = "BYTES", default_value_t = 4 << 20)]
     pub(crate) max_bytes: i32,
-    /// Most bytes of one partition in an answer
+    /// Maximum data per partition in a fetch response
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 20)]
     pub(crate) partition_max_bytes: i32,
-    /// Bytes that the broker waits for before it answers
+    /// Minimum amount of data that the broker waits for before responding to a fetch
     #[arg(long, value_name = "BYTES", default_value_t = 1)]
     pub(crate) min_bytes: i32,
-    /// Longest time that the broker waits for them
+    /// Maximum time that the broker waits for --min-bytes
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 500)]
     pub(crate) max_wait_ms: i32,
 }
@@ -208,20 +209,20 @@ pub(crate) struct ConsumeArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Arrival {
-    /// One after another, evenly
+    /// Evenly spaced requests
     Uniform,
-    /// At random, independent of each other
+    /// Independent, random request times
     Poisson,
-    /// Several at once (--burst), then a pause
+    /// Bursts of --burst requests, separated by pauses
     Burst,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum From {
-    /// The oldest record there is
+    /// Start at the oldest available record
     Earliest,
-    /// Only what is written from now on
+    /// Read only records written after the run starts
     Latest,
 }
 
@@ -237,7 +238,7 @@ impl FromStr for Acks {
             "all" | "-1" => Ok(Acks(-1)),
             "1" => Ok(Acks(1)),
             "0" => Ok(Acks(0)),
-            _ => Err("acks are all, 1 or 0".into()),
+            _ => Err("expected all, 1 or 0".into()),
         }
     }
 }
@@ -247,12 +248,12 @@ fn parse_codec(text: &str) -> Result<Codec, String> {
     Codec::ALL.into_iter().find(|codec| codec.name() == text).ok_or_else(|| format!("choose one of {}", known()))
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "the signature that serde calls")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn codec_name<S: serde::Serializer>(codec: &Codec, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(codec.name())
 }
 
-/// A list of numbers and ranges such as `0-5,7`, sorted, each once.
+/// A sorted, deduplicated list of indexes, parsed from numbers and ranges such as `0-5,7`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct IndexList(pub(crate) Vec<usize>);
 
@@ -279,7 +280,7 @@ impl FromStr for IndexList {
 }
 
 impl Cli {
-    /// Checks what the parser could not.
+    /// Checks the value ranges and option combinations that clap cannot.
     pub(crate) fn validate(&self) -> Result<()> {
         match &self.command {
             Command::Produce(args) => args.validate(),
@@ -290,65 +291,65 @@ impl Cli {
 
 impl Common {
     fn validate(&self) -> Result<()> {
-        ensure!((1..=MAX_CONNECTIONS).contains(&self.connections), "--connections is between 1 and {MAX_CONNECTIONS}");
-        ensure!((0.0..=MAX_SECONDS).contains(&self.warmup), "--warmup is between 0 and {MAX_SECONDS} seconds");
+        ensure!((1..=MAX_CONNECTIONS).contains(&self.connections), "--connections must be between 1 and {MAX_CONNECTIONS}");
+        ensure!((0.0..=MAX_SECONDS).contains(&self.warmup), "--warmup must be between 0 and {MAX_SECONDS} seconds");
         if let Some(duration) = self.duration {
             ensure!(
                 duration > 0.0 && duration <= MAX_SECONDS,
-                "--duration is above 0 and at most {MAX_SECONDS} seconds"
+                "--duration must be above 0 and at most {MAX_SECONDS} seconds"
             );
         }
-        ensure!(self.records != Some(0), "--records is at least 1");
+        ensure!(self.records != Some(0), "--records must be at least 1");
         Ok(())
     }
 
-    /// The broker to ask first.
+    /// Resolves the address of the bootstrap broker.
     pub(crate) fn bootstrap_address(&self) -> Result<SocketAddr> {
         resolve(&self.bootstrap)
     }
 
-    /// How long to measure; without an end a very long time.
+    /// Returns the measurement duration, or the maximum if `--duration` is not set.
     pub(crate) fn measured(&self) -> Duration {
         Duration::from_secs_f64(self.duration.unwrap_or(MAX_SECONDS))
     }
 
-    /// How long to run before measuring.
+    /// Returns the warm-up duration.
     pub(crate) fn warmup(&self) -> Duration {
         Duration::from_secs_f64(self.warmup)
     }
 }
 
-/// The first address of `HOST:PORT`, IPv4 before IPv6.
+/// Resolves `HOST:PORT` to one address, preferring IPv4.
 pub(crate) fn resolve(name: &str) -> Result<SocketAddr> {
     let mut addresses: Vec<_> =
-        name.to_socket_addrs().with_context(|| format!("cannot resolve {name:?} (it takes HOST:PORT)"))?.collect();
+        name.to_socket_addrs().with_context(|| format!("cannot resolve {name:?} (expected HOST:PORT)"))?.collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
-    addresses.first().copied().with_context(|| format!("{name:?} has no address"))
+    addresses.first().copied().with_context(|| format!("{name:?} resolves to no address"))
 }
 
 impl ProduceArgs {
     fn validate(&self) -> Result<()> {
         self.common.validate()?;
         if self.common.duration.is_none() && self.common.records.is_none() {
-            bail!("say when to stop: --duration or --records");
+            bail!("specify when to stop: --duration or --records");
         }
-        ensure!(self.record_bytes >= payload::STAMP_BYTES, "--record-bytes is at least {}", payload::STAMP_BYTES);
-        ensure!(self.record_bytes <= MAX_BATCH_BYTES, "--record-bytes is at most {MAX_BATCH_BYTES}");
-        ensure!(self.partitions_per_request >= 1, "--partitions-per-request is at least 1");
-        ensure!((1..=MAX_IN_FLIGHT).contains(&self.in_flight), "--in-flight is between 1 and {MAX_IN_FLIGHT}");
-        ensure!(self.burst >= 1, "--burst is at least 1");
-        ensure!(self.keys != Some(0), "--keys is at least 1");
-        ensure!(self.rate.is_none_or(|rate| rate > 0.0 && rate.is_finite()), "--rate is above 0");
-        ensure!(self.create.is_none_or(|partitions| partitions > 0), "--create takes a number of partitions");
-        ensure!(self.ack_timeout > 0.0 && self.ack_timeout <= MAX_SECONDS, "--ack-timeout is above 0");
+        ensure!(self.record_bytes >= payload::STAMP_BYTES, "--record-bytes must be at least {}", payload::STAMP_BYTES);
+        ensure!(self.record_bytes <= MAX_BATCH_BYTES, "--record-bytes must be at most {MAX_BATCH_BYTES}");
+        ensure!(self.partitions_per_request >= 1, "--partitions-per-request must be at least 1");
+        ensure!((1..=MAX_IN_FLIGHT).contains(&self.in_flight), "--in-flight must be between 1 and {MAX_IN_FLIGHT}");
+        ensure!(self.burst >= 1, "--burst must be at least 1");
+        ensure!(self.keys != Some(0), "--keys must be at least 1");
+        ensure!(self.rate.is_none_or(|rate| rate > 0.0 && rate.is_finite()), "--rate must be above 0");
+        ensure!(self.create.is_none_or(|partitions| partitions > 0), "--create needs a partition count of at least 1");
+        ensure!(self.ack_timeout > 0.0 && self.ack_timeout <= MAX_SECONDS, "--ack-timeout must be above 0 and at most 30 days");
         if let Some(records) = self.records_per_request {
             let even = records >= 1 && records.is_multiple_of(self.partitions_per_request);
-            ensure!(even, "--records-per-request is a multiple of --partitions-per-request");
+            ensure!(even, "--records-per-request must be a positive multiple of --partitions-per-request");
         }
         if self.idempotent {
             ensure!(
                 self.in_flight <= MAX_IDEMPOTENT_IN_FLIGHT,
-                "--idempotent allows --in-flight {MAX_IDEMPOTENT_IN_FLIGHT}"
+                "with --idempotent, --in-flight must be at most {MAX_IDEMPOTENT_IN_FLIGHT}"
             );
             ensure!(self.acks == Acks(-1), "--idempotent needs --acks all");
         }
@@ -356,15 +357,15 @@ impl ProduceArgs {
             ensure!(config.contains('='), "--topic-config {config:?} is not NAME=VALUE");
         }
         let records = self.records_per_batch();
-        ensure!(records >= 1, "a batch holds at least one record");
+        ensure!(records >= 1, "a batch must hold at least one record");
         ensure!(
             records.saturating_mul(self.record_bytes) <= MAX_BATCH_BYTES,
-            "a batch holds at most {MAX_BATCH_BYTES} bytes"
+            "a batch must not exceed {MAX_BATCH_BYTES} bytes"
         );
         Ok(())
     }
 
-    /// Records in each batch.
+    /// Returns the number of records per batch, from whichever batch size option is set.
     pub(crate) fn records_per_batch(&self) -> usize {
         if let Some(records) = self.batch_records {
             return records;
@@ -377,7 +378,7 @@ impl ProduceArgs {
         payload::records_that_fit(bytes.saturating_sub(HEADER_SIZE), key_bytes, self.record_bytes).max(1)
     }
 
-    /// Records in each request.
+    /// Returns the number of records per request, across all its batches.
     pub(crate) fn records_in_request(&self) -> usize {
         self.records_per_batch() * self.partitions_per_request
     }
@@ -387,12 +388,12 @@ impl ConsumeArgs {
     fn validate(&self) -> Result<()> {
         self.common.validate()?;
         let endless = self.common.duration.is_none() && self.common.records.is_none() && !self.until_end;
-        ensure!(!endless, "say when to stop: --duration, --records or --until-end");
+        ensure!(!endless, "specify when to stop: --duration, --records or --until-end");
         ensure!(
             self.max_bytes > 0 && self.partition_max_bytes > 0,
-            "--max-bytes and --partition-max-bytes are above 0"
+            "--max-bytes and --partition-max-bytes must be above 0"
         );
-        ensure!(self.min_bytes >= 0 && self.max_wait_ms >= 0, "--min-bytes and --max-wait-ms are not negative");
+        ensure!(self.min_bytes >= 0 && self.max_wait_ms >= 0, "--min-bytes and --max-wait-ms must not be negative");
         Ok(())
     }
 }
@@ -407,7 +408,7 @@ mod tests {
         cli.validate()?;
         match cli.command {
             Command::Produce(args) => Ok(args),
-            Command::Consume(_) => unreachable!("parsed from produce"),
+            Command::Consume(_) => unreachable!("the command line uses the produce subcommand"),
         }
     }
 

@@ -1,7 +1,7 @@
-//! One connection that consumes: it reads its partitions from their positions on, and verifies every record.
+//! A consumer connection, which fetches its partitions and verifies every record.
 //!
-//! Invariant: offsets are read one after another without a gap, and of each producer each record once, in the
-//! order of its sequence. The next Fetch is under way while the records of the last are being verified.
+//! It checks that offsets are contiguous, and that each producer's records appear exactly once and in sequence order.
+//! The next Fetch is in flight while the previous response is verified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,36 +18,36 @@ use crate::config::{ConsumeArgs, From};
 use crate::payload::{self, Stamped, Unverifiable};
 use crate::run::{Run, Sample};
 
-/// The most that a batch may hold when decompressed.
+/// Maximum decompressed size of a batch, in bytes.
 const MAX_PLAIN_BYTES: usize = 256 << 20;
-/// Producers that are remembered in one partition.
+/// Maximum number of producers tracked per partition.
 const MAX_PRODUCERS: usize = 1 << 16;
 
-/// What a connection is told.
+/// The parameters of one consumer connection.
 pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ConsumeArgs>,
     pub(crate) topic: Arc<Topic>,
     pub(crate) lane: Lane,
-    /// The connection's number.
+    /// Index of the connection within the run.
     pub(crate) index: usize,
 }
 
-/// How a record breaks its producer's order.
+/// A violation of a producer's sequence order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OutOfOrder {
-    /// Records between are missing.
+    /// The sequence number is higher than expected, so records are missing.
     Gap { expected: u64 },
-    /// It was there before, or should have been.
+    /// The sequence number is lower than expected, so the record is duplicated or reordered.
     Duplicate { expected: u64 },
 }
 
-/// The order of one partition's records.
+/// Checks the per-producer sequence numbers in one partition.
 #[derive(Debug, Default)]
 struct Sequences {
-    /// The next sequence of each producer.
+    /// The next expected sequence number of each producer.
     next: BTreeMap<u64, u64>,
-    /// Whether everything from offset 0 on is read, so that every producer begins with its first record.
+    /// Whether reading began at offset 0, in which case every producer must start at sequence 0.
     complete: bool,
 }
 
@@ -67,20 +67,20 @@ impl Sequences {
     }
 }
 
-/// A partition of the lane.
+/// The read state of one assigned partition.
 struct Partition {
     index: i32,
     /// The offset to fetch next.
     position: i64,
-    /// Where to stop.
+    /// The offset at which to stop (exclusive); `i64::MAX` without `--until-end`.
     end: i64,
     sequences: Sequences,
 }
 
-/// What an answer holds of one partition, still to be verified.
+/// One partition's records from a fetch response, not yet verified.
 struct Fetched<'a> {
     place: usize,
-    /// The offset that was fetched; what lies before it in its batch was not asked for.
+    /// The requested offset. Earlier records in the first batch are skipped.
     from: i64,
     records: &'a [u8],
 }
@@ -91,15 +91,15 @@ struct Consumer {
     connection: Connection,
     version: i16,
     partitions: Vec<Partition>,
-    /// Requests sent.
+    /// Number of Fetch requests sent, which also serves as the correlation id.
     fetches: usize,
     scratch: Scratch,
     plain: Vec<u8>,
-    /// This machine's.
+    /// Id of this machine's monotonic clock.
     clock: u16,
 }
 
-/// Runs one connection from its start to its end.
+/// Runs one consumer connection to completion. An error fails and stops the whole run.
 pub(crate) async fn consume(io: Io, job: Job) {
     let (run, index) = (job.run.clone(), job.index);
     if let Err(error) = Consumer::connect_and_run(io, job).await {
@@ -136,16 +136,17 @@ impl Consumer {
             let frame = self.connection.next_frame(longest).await?;
             let now = self.io.now();
             let (correlation_id, answer) = decode::<FetchRequest<'static>>(&frame, self.version)?;
-            ensure!(correlation_id == self.fetches as i32, "answer {correlation_id} where {} is next", self.fetches);
+            ensure!(correlation_id == self.fetches as i32, "the response has correlation id {correlation_id}, expected {}", self.fetches);
             let fetched = self.take_positions(&answer)?;
             if !fetched.is_empty() {
                 moved = now;
             }
-            // Otherwise there may be nothing to read.
+            // Without --until-end, empty responses are normal: there may be nothing to read.
             if self.job.args.until_end && now.since(moved) > ANSWER_PATIENCE {
                 let stuck = self.partitions.iter().find(|partition| partition.position < partition.end);
-                let Partition { index, position, end, .. } = stuck.context("what is at its end has ended")?;
-                bail!("partition {index}: nothing comes from offset {position} on, and its end is {end}");
+                let Partition { index, position, end, .. } = stuck.context("fetching stalled although every partition has reached its end")?;
+                bail!("partition {index}: the broker returns no records at offset {position}, although the end \
+                     offset is {end}");
             }
             let last = self.at_end() || now >= end || self.job.run.is_over();
             if !last {
@@ -162,8 +163,8 @@ impl Consumer {
         self.partitions.iter().all(|partition| partition.position >= partition.end)
     }
 
-    /// Asks for what follows the positions; the partition that comes first takes turns, because a full
-    /// answer leaves out the last.
+    /// Sends a Fetch for the current positions. Rotates the partition order, because a full response omits the last
+    /// partitions.
     async fn fetch(&mut self) -> Result<()> {
         self.fetches += 1;
         let args = &self.job.args;
@@ -189,7 +190,8 @@ impl Consumer {
         self.connection.stream.write(chunks).await.context("writing to the broker")
     }
 
-    /// Moves the positions after the batches of an answer, by their headers alone.
+    /// Advances the positions past the batches in a response, reading only their headers. Returns the records to
+    /// verify.
     fn take_positions<'a>(&mut self, answer: &'a FetchResponse<'_>) -> Result<Vec<Fetched<'a>>> {
         ensure!(answer.error_code == 0, "Fetch: {}", error_name(answer.error_code));
         let mut fetched = Vec::new();
@@ -197,7 +199,7 @@ impl Consumer {
             let index = answered.partition_index;
             ensure!(answered.error_code == 0, "Fetch of partition {index}: {}", error_name(answered.error_code));
             let place = self.partitions.iter().position(|partition| partition.index == index);
-            let place = place.with_context(|| format!("an answer for partition {index}"))?;
+            let place = place.with_context(|| format!("the response includes partition {index}, which was not requested"))?;
             let Some(Records::Borrowed(records)) = &answered.records else { continue };
             if records.is_empty() {
                 continue;
@@ -210,7 +212,7 @@ impl Consumer {
         Ok(fetched)
     }
 
-    /// Verifies the records of an answer; false when the run has as many as it wanted.
+    /// Verifies the records of one response. Returns false once the run has reached `--records`.
     fn verify_all(&mut self, fetched: &[Fetched<'_>], now: Instant, start: Instant) -> bool {
         let (mut records, mut bytes) = (0, 0);
         for part in fetched {
@@ -235,7 +237,7 @@ impl Consumer {
         !enough
     }
 
-    /// Verifies one batch. Gives its records and the bytes of their values.
+    /// Verifies one batch. Returns its record count and the total size of the values.
     fn verify(
         &mut self,
         part: &Fetched<'_>,
@@ -261,17 +263,17 @@ impl Consumer {
             bytes += value.len() as u64;
             let stamped = match payload::read(value) {
                 Ok(stamped) => stamped,
-                Err(Unverifiable::Foreign) => bail!("offset {offset} is not a record of loadgen's"),
+                Err(Unverifiable::Foreign) => bail!("the record at offset {offset} was not written by loadgen"),
                 Err(Unverifiable::Corrupt) => bail!("offset {offset} is corrupt"),
             };
             let written_to = stamped.partition.unwrap_or(partition.index);
-            ensure!(written_to == partition.index, "offset {offset} is a record of partition {written_to}");
-            ensure!(partition.sequences.next.len() < MAX_PRODUCERS, "more than {MAX_PRODUCERS} producers");
+            ensure!(written_to == partition.index, "the record at offset {offset} was produced to partition {written_to}");
+            ensure!(partition.sequences.next.len() < MAX_PRODUCERS, "cannot track more than {MAX_PRODUCERS} producers in one partition");
             if let Err(wrong) = partition.sequences.check(&stamped) {
                 self.job.run.fail(|| describe(partition.index, offset, &stamped, wrong));
             }
-            // The records of a request are due together and are one sample. What was written before this run
-            // says nothing about the way from producer to consumer, nor does another machine's clock.
+            // The records of a request share a due time and count as one sample. Skip records written before this run
+            // or timed by another machine's clock, since their end-to-end latency is meaningless.
             let is_of_now = stamped.due_ns >= start.0 && payload::clock_of(stamped.producer) == self.clock;
             if last_due.replace(stamped.due_ns) != Some(stamped.due_ns) && is_of_now {
                 let latency_ns = now.0.saturating_sub(stamped.due_ns);
@@ -293,7 +295,7 @@ fn describe(partition: i32, offset: i64, stamped: &Stamped, wrong: OutOfOrder) -
     )
 }
 
-/// Where the partitions of a lane start and end.
+/// Looks up the start and end offsets of the assigned partitions.
 async fn find_partitions(connection: &mut Connection, job: &Job) -> Result<Vec<Partition>> {
     let indexes = &job.lane.partitions;
     let latest = connection.list_offsets(&job.topic.name, indexes, LATEST).await?;
@@ -310,25 +312,25 @@ async fn find_partitions(connection: &mut Connection, job: &Job) -> Result<Vec<P
     Ok(indexes.iter().zip(starts).zip(latest).map(partition).collect())
 }
 
-/// The position after the whole batches in `records`, the first of which holds `position`.
+/// Returns the offset after the last complete batch in `records`. The first batch must contain `position`.
 ///
 /// # Errors
-/// If offsets are missing or repeated, or there is something but no whole batch.
+/// If offsets are skipped or repeated, or `records` holds only a partial batch.
 fn position_after(records: &[u8], mut position: i64) -> Result<i64> {
     let before = position;
     for (whole, batch) in batches(records).enumerate() {
         let batch = match batch {
             Ok(batch) => batch,
-            // An answer may end inside a batch.
+            // A response may end with a partial batch.
             Err(BatchError::Truncated { need, .. }) if whole == 0 => {
-                bail!("no whole batch: --partition-max-bytes {need} or more")
+                bail!("the response has no whole batch; set --partition-max-bytes to {need} or more")
             }
             Err(BatchError::Truncated { .. }) => break,
             Err(error) => return Err(error.into()),
         };
         let (first, last) = (batch.base_offset(), batch.last_offset());
         let follows = if position == before { first <= position && last >= position } else { first == position };
-        ensure!(follows, "a batch of offsets {first} to {last} where {position} is next");
+        ensure!(follows, "received a batch with offsets {first} to {last}, expected offset {position}");
         position = last + 1;
     }
     Ok(position)
@@ -350,10 +352,10 @@ mod tests {
         assert_eq!(sequences.check(&stamped(2, 0)), Ok(()));
         assert_eq!(sequences.check(&stamped(1, 1)), Ok(()));
         assert_eq!(sequences.check(&stamped(1, 3)), Err(OutOfOrder::Gap { expected: 2 }));
-        assert_eq!(sequences.check(&stamped(1, 4)), Ok(()), "a gap is told once");
+        assert_eq!(sequences.check(&stamped(1, 4)), Ok(()), "a gap is reported only once");
         assert_eq!(sequences.check(&stamped(1, 4)), Err(OutOfOrder::Duplicate { expected: 5 }));
         assert_eq!(sequences.check(&stamped(1, 2)), Err(OutOfOrder::Duplicate { expected: 5 }));
-        assert_eq!(sequences.check(&stamped(3, 1)), Err(OutOfOrder::Gap { expected: 0 }), "its first is missing");
+        assert_eq!(sequences.check(&stamped(3, 1)), Err(OutOfOrder::Gap { expected: 0 }), "the producer's first record is missing");
     }
 
     #[test]
@@ -375,15 +377,15 @@ mod tests {
     fn positions_follow_whole_batches_without_a_gap() {
         let answer = [batch(10, 5), batch(15, 2), batch(17, 9)].concat();
         assert_eq!(position_after(&answer, 10).unwrap(), 26);
-        assert_eq!(position_after(&answer, 12).unwrap(), 26, "from inside a batch");
-        assert_eq!(position_after(&answer[..answer.len() - 1], 10).unwrap(), 17, "a part at the end waits");
+        assert_eq!(position_after(&answer, 12).unwrap(), 26, "the position may be inside the first batch");
+        assert_eq!(position_after(&answer[..answer.len() - 1], 10).unwrap(), 17, "a trailing partial batch is ignored");
         assert_eq!(position_after(&[], 10).unwrap(), 10);
         for (first, second) in [(9, 16), (9, 13)] {
             let wrong = [batch(first, 5), batch(second, 2)].concat();
             assert!(position_after(&wrong, 10).is_err(), "{second} does not follow {first} to {}", first + 4);
         }
-        assert!(position_after(&batch(11, 5), 10).is_err(), "begins too late");
-        assert!(position_after(&batch(3, 5), 10).is_err(), "ends too early");
+        assert!(position_after(&batch(11, 5), 10).is_err(), "the batch starts after the position");
+        assert!(position_after(&batch(3, 5), 10).is_err(), "the batch ends before the position");
         assert!(position_after(&batch(10, 5)[..70], 10).is_err(), "no whole batch");
     }
 }

@@ -1,6 +1,6 @@
-//! Latencies: an HDR histogram of three digits from 1 µs to 10 minutes, and how it is put into words.
+//! Latency histograms (HDR, three significant digits, 1 µs to 10 minutes) and their text output.
 //!
-//! Invariant: a percentile is told only if there are samples enough to have it; p99.99 needs a million.
+//! A percentile is reported only if there are enough samples; p99.99 needs a million.
 
 use std::fmt::Write;
 
@@ -10,43 +10,43 @@ use serde::Serialize;
 const LOWEST_NS: u64 = 1_000;
 const HIGHEST_NS: u64 = 600_000_000_000;
 const DIGITS: u8 = 3;
-/// Samples that p99.99 needs: a hundred are then above it.
+/// Minimum sample count for reporting p99.99, so that 100 samples lie above it.
 const SAMPLES_OF_P9999: u64 = 1_000_000;
 
-/// Latencies in ns.
+/// A histogram of latencies in nanoseconds.
 #[derive(Clone)]
 pub(crate) struct Latencies(Histogram<u64>);
 
 impl Latencies {
-    /// None yet.
+    /// Creates an empty histogram.
     pub(crate) fn new() -> Latencies {
-        Latencies(Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS).expect("the bounds are sound"))
+        Latencies(Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS).expect("the histogram range and precision are valid"))
     }
 
-    /// Adds one. What is out of bounds counts as the nearest bound.
+    /// Records one latency, clamped to the histogram's range.
     pub(crate) fn record(&mut self, ns: u64) {
         self.0.saturating_record(ns.clamp(LOWEST_NS, HIGHEST_NS));
     }
 
-    /// Adds all of `other`, which has none afterwards.
+    /// Moves all samples from `other` into this histogram.
     pub(crate) fn take(&mut self, other: &mut Latencies) {
         if !other.0.is_empty() {
-            self.0.add(&other.0).expect("all have the same bounds");
+            self.0.add(&other.0).expect("all latency histograms have the same range");
             other.0.reset();
         }
     }
 
-    /// How many there are.
+    /// Returns the number of samples.
     pub(crate) fn len(&self) -> u64 {
         self.0.len()
     }
 
-    /// Nanoseconds that `percentile` percent of the samples do not exceed; none without samples.
+    /// Returns the latency at `percentile` (0 to 100) in nanoseconds, or `None` if there are no samples.
     pub(crate) fn percentile(&self, percentile: f64) -> Option<u64> {
         (!self.0.is_empty()).then(|| self.0.value_at_quantile(percentile / 100.0))
     }
 
-    /// The figures of the report.
+    /// Returns the sample count, mean and percentiles for the report.
     pub(crate) fn summary(&self) -> Summary {
         let ms = |percentile| self.percentile(percentile).map(|ns| ns as f64 / 1e6);
         Summary {
@@ -62,7 +62,7 @@ impl Latencies {
         }
     }
 
-    /// The distribution in HdrHistogram's text form (`.hgrm`), in milliseconds.
+    /// Formats the distribution in HdrHistogram's text format (`.hgrm`), in milliseconds.
     pub(crate) fn hgrm(&self) -> String {
         let mut text =
             format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
@@ -86,7 +86,7 @@ impl Latencies {
     }
 }
 
-/// A histogram's figures in ms; none where there are too few samples.
+/// Latency statistics in milliseconds; `None` where there are too few samples.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Summary {
     pub(crate) n: u64,
@@ -111,7 +111,7 @@ impl std::fmt::Display for Summary {
     }
 }
 
-/// Three digits after the point, or a dash.
+/// Formats a value with three decimals, or `None` as a dash.
 pub(crate) fn milliseconds(value: Option<f64>) -> String {
     value.map_or_else(|| "-".into(), |value| format!("{value:.3}"))
 }

@@ -1,8 +1,8 @@
-//! `loadgen`: a load generator for any Kafka broker, whose numbers a sceptic may believe.
+//! `loadgen`: a load generator for any Kafka broker that verifies the data it measures.
 //!
-//! Two phases, each on cores of its own: [`prepare`] asks the cluster who leads what, then the connections
-//! run ([`producer`], [`consumer`]) while [`run`] watches them. Every record says who wrote it, its place in
-//! the sequence and when it was due ([`payload`]), so that both sides can be verified.
+//! A run has two phases, each with its own threads. First, [`prepare`] finds the partition leaders. Then the
+//! connections ([`producer`], [`consumer`]) generate load while [`run`] measures it. Each record carries its producer,
+//! sequence number and scheduled send time ([`payload`]), so that both writing and reading can be verified.
 
 mod client;
 mod config;
@@ -38,7 +38,7 @@ use run::{Outcome, Run, Span, Watcher};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Operations that a core has under way at once at most: a read and a write for each connection, and timers.
+/// Size of each core's io_uring completion queue: enough for one read and one write per connection, plus timers.
 const COMPLETIONS: u32 = 32 << 10;
 
 fn main() -> ExitCode {
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// True if the run is in order.
+/// Runs `loadgen produce`. Returns true if the run had no failures.
 fn produce(args: ProduceArgs) -> Result<bool> {
     let plan = prepare(&args.common, Some(&args))?;
     let settings = serde_json::to_value(&args)?;
@@ -75,9 +75,9 @@ fn produce(args: ProduceArgs) -> Result<bool> {
         run.fail(|| format!("the broker does not keep up with --rate: {behind:.0} ms behind schedule, and growing"));
     }
     let latency = match (args.rate, args.acks.0) {
-        (_, 0) => "one sample a request: until it was written to the socket; nothing is acknowledged",
-        (Some(_), _) => "one sample a request: from when it was due until its acknowledgement",
-        (None, _) => "one sample a request: from its send until its acknowledgement",
+        (_, 0) => "one sample per request: until it was written to the socket (acks=0)",
+        (Some(_), _) => "one sample per request: from its scheduled time until its acknowledgement",
+        (None, _) => "one sample per request: from its send until its acknowledgement",
     };
     finish(Report {
         command: "produce",
@@ -104,7 +104,7 @@ fn consume(args: config::ConsumeArgs) -> Result<bool> {
     let machine = Machine::now();
     let (run, outcome) = execute(&args.common, &plan, connect)?;
     if let Some(wanted) = args.common.records.filter(|wanted| outcome.all.records < *wanted) {
-        run.fail(|| format!("{} records instead of {wanted}", outcome.all.records));
+        run.fail(|| format!("consumed {} records instead of {wanted}", outcome.all.records));
     }
     finish(Report {
         command: "consume",
@@ -113,7 +113,8 @@ fn consume(args: config::ConsumeArgs) -> Result<bool> {
         machine,
         partitions: plan.partitions,
         connections: plan.lanes.len(),
-        latency: "one sample a batch: from when its records were due at the producer until they arrived here; of what was written since the start, on this machine",
+        latency: "one sample per batch: from its scheduled send time until it was consumed; only batches produced on \
+             this machine during this run",
         outcome,
         failures: run.failures(),
     })
@@ -124,14 +125,14 @@ fn finish(report: Report<'_>) -> Result<bool> {
     Ok(report.failures.count == 0)
 }
 
-/// What the connections have to do.
+/// The topic and the assignment of its partitions to connections.
 struct Plan {
     topic: Arc<Topic>,
     partitions: usize,
     lanes: Vec<Lane>,
 }
 
-/// Creates the topic if asked to, and deals its partitions out.
+/// Creates the topic if requested, and assigns its partitions to connections.
 fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
     common.tls_ca.iter().try_for_each(|authority| tls::believe(authority, &common.bootstrap))?;
     let address = common.bootstrap_address()?;
@@ -148,7 +149,7 @@ fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
     }
     let mut lanes = deal(&topic.leaders, common.connections)?;
     if create.is_none() {
-        // One reader for each partition: several would read the same.
+        // Keep one consumer per partition, since several would read the same records.
         let mut seen = BTreeSet::new();
         lanes.retain(|lane| lane.partitions.iter().all(|partition| seen.insert(*partition)));
     }
@@ -162,7 +163,8 @@ async fn find_topic(io: Io, address: SocketAddr, name: String, create: Option<Pr
         let is_new = connection.create_topic(&name, partitions, args.replication_factor, &args.topic_config).await?;
         ensure!(
             is_new || args.topic_config.is_empty() && args.replication_factor == -1,
-            "topic {name:?} is there already, as it is: --topic-config and --replication-factor would not be what is measured"
+            "topic {name:?} already exists, so --topic-config and --replication-factor cannot be applied; \
+             omit them or use a new topic"
         );
     }
     let topic = connection.topic(&io, &name, wanted.is_some()).await?;
@@ -170,14 +172,14 @@ async fn find_topic(io: Io, address: SocketAddr, name: String, create: Option<Pr
         let there = topic.leaders.len();
         ensure!(
             there == partitions as usize,
-            "topic {name:?} is there with {there} partitions, --create says {partitions}"
+            "topic {name:?} already exists with {there} partitions, but --create specifies {partitions}"
         );
         client::leaders_ready(&io, &topic).await?;
     }
     Ok(topic)
 }
 
-/// Runs `main` on the cores and gives what it returns on the first; none if that has not ended by itself.
+/// Runs `main` on every core and returns the first core's result, or `None` if it was interrupted.
 fn on_first_core<T, F, Fut>(cores: Vec<CoreSpec>, main: F) -> Result<Option<T>>
 where
     T: Send + 'static,
@@ -198,7 +200,7 @@ where
     Ok(result.lock().unwrap_or_else(PoisonError::into_inner).take())
 }
 
-/// Runs the connections, dealt out to the cores, and watches them from the first.
+/// Distributes the connections over the cores and runs them. The first core also takes the measurements.
 fn execute<F, Fut>(common: &Common, plan: &Plan, connect: F) -> Result<(Arc<Run>, Outcome)>
 where
     F: Fn(Io, Arc<Run>, usize, Lane) -> Fut + Clone + Send + 'static,
@@ -223,9 +225,9 @@ where
             Some(outcome)
         }
     })?;
-    let outcome = outcome.flatten().context("the run has not ended by itself")?;
+    let outcome = outcome.flatten().context("the run was interrupted")?;
     if !outcome.is_measured {
-        run.fail(|| format!("nothing is measured: the run ended within its {} s of warm-up", common.warmup));
+        run.fail(|| format!("nothing was measured: the run ended within its {} s of warm-up", common.warmup));
     }
     Ok((run, outcome))
 }
@@ -239,7 +241,7 @@ fn cores(common: &Common) -> Vec<CoreSpec> {
     }
 }
 
-/// SIGINT and SIGTERM end the run early; it is then reported as far as it went.
+/// Stops the run on SIGINT or SIGTERM. The results so far are still reported.
 fn stop_on_signal(io: &Io, run: Arc<Run>) {
     let waiting = io.clone();
     io.spawn(Class::Foreground, async move {
@@ -248,7 +250,7 @@ fn stop_on_signal(io: &Io, run: Arc<Run>) {
     });
 }
 
-/// The connections of one core.
+/// Tracks the connection tasks of one core until they finish.
 struct Lanes {
     left: Rc<Cell<usize>>,
     bell: Bell,

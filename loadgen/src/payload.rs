@@ -1,24 +1,24 @@
-//! What is in a record, and how a batch of them is stamped anew for each send at little cost.
+//! The record format, and batch templates that can be updated cheaply for each send.
 //!
-//! A record's value, big endian:
+//! A record value is a 32-byte big-endian header (the stamp) followed by filler:
 //!
-//! | at | field |
+//! | offset | field |
 //! |--|--|
 //! | 0 | magic u32 |
-//! | 4 | checksum u32: CRC-32C of bytes 8 to 31 and of the CRC-32C of the filler |
-//! | 8 | producer u64: one connection of one run; its first 16 bits say whose clock the due time is of |
-//! | 16 | partition u24: its index and one; 0 in what older versions wrote |
-//! | 19 | sequence u40: from 0, in each partition for each producer |
-//! | 24 | due time u64: CLOCK_MONOTONIC in ns, when the record was to be sent |
+//! | 4 | checksum u32: CRC-32C over bytes 8 to 31 and the CRC-32C of the filler |
+//! | 8 | producer u64: identifies one connection of one run; the top 16 bits identify its clock |
+//! | 16 | partition u24: the partition index plus one; 0 if written by an older version |
+//! | 19 | sequence u40: counts from 0 per producer and partition |
+//! | 24 | due time u64: the scheduled send time, CLOCK_MONOTONIC in ns |
 //! | 32 | filler |
 //!
-//! A key, if there are any, is a number of eight bytes that depends on producer and sequence.
+//! The optional key is an 8-byte number derived from the producer and the sequence.
 //!
-//! A [`Template`] is a whole batch whose filler never changes. Stamping it writes 32 bytes a record and
-//! computes the batch's CRC from those and from the known CRCs of what lies between: a CRC is linear, so
-//! passing over constant bytes is a table look-up ([`Shift`]). The broker's CRC check stays as expensive.
+//! A [`Template`] is a complete batch with constant filler. Stamping rewrites the header of each record, and derives
+//! the batch CRC from the stamps and the precomputed CRCs of the bytes between them. Because a CRC is linear, skipping
+//! constant bytes is a table lookup ([`Shift`]). The broker still pays the full cost of checking the CRC.
 //!
-//! Invariant: a stamped template is a valid v2 batch. Does not know partitions or connections.
+//! Invariant: a stamped template is a valid v2 record batch.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -32,15 +32,15 @@ use serde::Serialize;
 
 use crate::schedule::Random;
 
-/// Bytes of a value before its filler; the shortest value.
+/// Size of the header at the start of each value, and therefore the minimum value size.
 pub(crate) const STAMP_BYTES: usize = 32;
 const MAGIC: u32 = 0x434c_4731;
-/// Bits of the sequence; the partition is above them.
+/// Width of the sequence number. The partition occupies the higher bits of the same `u64`.
 const SEQUENCE_BITS: u32 = 40;
-/// Bytes of a key.
+/// Size of a record key in bytes.
 pub(crate) const KEY_BYTES: usize = 8;
 
-// The batch's fields that are stamped (see the table in `engine::record::batch`).
+// Byte offsets of the batch header fields that stamping rewrites (see `engine::record::batch`).
 const BATCH_LENGTH: usize = 8;
 const CRC: usize = 17;
 const ATTRIBUTES: usize = 21;
@@ -50,32 +50,33 @@ const PRODUCER_ID: usize = 43;
 const PRODUCER_EPOCH: usize = 51;
 const BASE_SEQUENCE: usize = 53;
 
-/// What tells this machine's CLOCK_MONOTONIC from those of others, and from its own before the last boot.
-#[allow(clippy::disallowed_methods, reason = "a few bytes of /proc, before the run")]
+/// Returns an id for this machine's CLOCK_MONOTONIC, derived from the boot id. Times are comparable only if their clock
+/// ids match.
+#[allow(clippy::disallowed_methods, reason = "reads a few bytes from /proc before the run")]
 pub(crate) fn own_clock() -> u16 {
     let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     crc32c::crc32c(&boot) as u16
 }
 
-/// The clock of what the producer has written.
+/// Extracts the clock id from a producer id.
 pub(crate) fn clock_of(producer: u64) -> u16 {
     (producer >> 48) as u16
 }
 
-/// A producer by that clock; `random` tells it from others.
+/// Builds a producer id from a clock id and random bits.
 pub(crate) fn producer_by(clock: u16, random: u64) -> u64 {
     u64::from(clock) << 48 | random >> 16
 }
 
-/// What records are filled with.
+/// The data that fills a record value after its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Filler {
-    /// Bytes that do not compress
+    /// Incompressible random bytes
     Random,
     /// Zero bytes
     Zeros,
-    /// Words
+    /// Random words from a small vocabulary
     Text,
 }
 
@@ -126,13 +127,13 @@ impl Filler {
             Filler::Text => {
                 let words = std::iter::repeat_with(|| WORDS[(random.next() % WORDS.len() as u64) as usize]);
                 let mut letters = words.flat_map(|word| word.bytes().chain(*b" "));
-                bytes.fill_with(|| letters.next().expect("words without end"));
+                bytes.fill_with(|| letters.next().expect("the word iterator is infinite"));
             }
         }
     }
 }
 
-/// How many records with such keys and values fit into `bytes` of a batch's records, without compression.
+/// Returns how many uncompressed records with the given key and value sizes fit in `bytes`.
 pub(crate) fn records_that_fit(bytes: usize, key_bytes: usize, value_bytes: usize) -> usize {
     let varint = |n: usize| match n {
         0..=63 => 1,
@@ -153,12 +154,12 @@ pub(crate) fn records_that_fit(bytes: usize, key_bytes: usize, value_bytes: usiz
     }
 }
 
-/// The CRC-32C register after `bytes`, which was `register` before; without the inversions at both ends.
+/// Feeds `bytes` into a raw CRC-32C `register`, without the initial and final inversion.
 fn advance(register: u32, bytes: &[u8]) -> u32 {
     !crc32c::crc32c_append(!register, bytes)
 }
 
-/// Moves a CRC register over a number of zero bytes, as a table for each of its four bytes.
+/// Lookup tables that advance a CRC register over a fixed number of zero bytes, one table per register byte.
 struct Shift(Box<[[u32; 256]; 4]>);
 
 impl Shift {
@@ -181,53 +182,55 @@ impl Shift {
     }
 }
 
-/// What the batches of a run have in common.
+/// The record positions and CRC tables shared by all copies of a template.
 pub(crate) struct Layout {
     codec: Codec,
-    /// Where each value starts in the batch.
+    /// Byte offset of each record value in the batch.
     values: Vec<usize>,
-    /// So many bytes before it its key starts, which is stamped too; 0 without keys.
+    /// Distance in bytes from the start of a record's key to its value; 0 without keys.
     lead: usize,
-    /// For each record, which of `shifts` leads over the bytes after its stamp to the next stamp or the end.
+    /// For each record, the index of the entry in `shifts` that skips from its stamp to the next stamp or the end of
+    /// the batch.
     spans: Vec<usize>,
     shifts: Vec<Shift>,
 }
 
-/// Values that change from send to send, for one batch.
+/// The values written into a batch for one send.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stamp {
-    /// Who writes; see the module's table.
+    /// Identifies the producing connection and its clock.
     pub(crate) producer: u64,
     /// Index of the partition.
     pub(crate) partition: i32,
-    /// Sequence of the first record.
+    /// Sequence number of the first record.
     pub(crate) sequence: u64,
-    /// When the records were due, CLOCK_MONOTONIC in ns.
+    /// The scheduled send time, in CLOCK_MONOTONIC nanoseconds.
     pub(crate) due_ns: u64,
-    /// The records' timestamp: ms since 1970.
+    /// The record timestamp, in milliseconds since the Unix epoch.
     pub(crate) wall_clock_ms: i64,
     /// Producer id, epoch and first sequence number of an idempotent producer.
     pub(crate) idempotent: Option<(i64, i16, i32)>,
 }
 
-/// A batch to be stamped and sent, again and again.
+/// A prebuilt record batch that is stamped and reused for each send.
 pub(crate) struct Template {
     bytes: Bytes,
-    /// How many keys there are; `None` if records have none.
+    /// Number of distinct keys; `None` if records have no key.
     keys: Option<u64>,
     layout: Rc<Layout>,
     fixed: Rc<[Fixed]>,
 }
 
-/// What never changes of one record.
+/// Precomputed CRCs of the constant parts of one record.
 struct Fixed {
     filler_crc: u32,
-    /// The register after the bytes from this stamp's end to the next stamp, from zero.
+    /// The raw CRC, starting from zero, of the bytes between this stamp and the next.
     span_crc: u32,
 }
 
 impl Template {
-    /// A batch of `records` records with values of `value_bytes` each, and one of so many `keys`.
+    /// Builds a batch of `records` records with values of `value_bytes` each. `keys` is the number of distinct keys, if
+    /// any.
     pub(crate) fn new(
         records: usize,
         value_bytes: usize,
@@ -236,7 +239,7 @@ impl Template {
         codec: Codec,
         random: &mut Random,
     ) -> Template {
-        assert!(records > 0 && value_bytes >= STAMP_BYTES, "settings are validated");
+        assert!(records > 0 && value_bytes >= STAMP_BYTES, "the record count and size were validated");
         let mut builder = BatchBuilder::new();
         let mut value = vec![0; value_bytes];
         for _ in 0..records {
@@ -250,7 +253,8 @@ impl Template {
         Template { bytes: Bytes::from(batch), keys, layout: Rc::new(layout), fixed }
     }
 
-    /// Stamps the batch and gives it for sending. While a clone of what was given lives, stamping copies.
+    /// Stamps the batch and returns it for sending. Copies the buffer only if the previously returned batch is still
+    /// referenced.
     pub(crate) fn stamp(&mut self, stamp: &Stamp) -> Bytes {
         let bytes = std::mem::take(&mut self.bytes);
         let mut batch = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
@@ -267,13 +271,13 @@ impl Template {
         Bytes::from(packed)
     }
 
-    /// Another template with the same filler, which can be stamped while this one's batch is on its way.
+    /// Returns a copy with its own buffer, which can be stamped while this template's batch is in flight.
     pub(crate) fn copy(&self) -> Template {
         let bytes = Bytes::copy_from_slice(&self.bytes);
         Template { bytes, keys: self.keys, layout: self.layout.clone(), fixed: self.fixed.clone() }
     }
 
-    /// Writes the stamps, and if asked for computes the batch's CRC along the way.
+    /// Writes each record's stamp. With `CHECKSUM`, the return value is the batch CRC.
     fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp) -> u32 {
         let lead = self.layout.lead;
         let mut register = match CHECKSUM {
@@ -303,21 +307,21 @@ impl Template {
     }
 }
 
-/// One of so many keys, which looks like chance and is the same for the same number.
+/// Hashes `number` to a key in `0..keys`.
 fn key(number: u64, keys: u64) -> u64 {
     (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % keys
 }
 
 impl Layout {
     fn of(batch: &[u8], codec: Codec) -> Layout {
-        let view = BatchView::parse(batch).expect("the builder makes batches");
+        let view = BatchView::parse(batch).expect("BatchBuilder produces a valid batch");
         let start = batch.as_ptr() as usize;
         let position = |part: &[u8]| part.as_ptr() as usize - start;
         let mut lead = 0;
         let values: Vec<usize> = Records::new(view.records_section(), view.record_count())
             .map(|record| {
-                let record = record.expect("the builder makes records");
-                let value = position(record.value.expect("with values"));
+                let record = record.expect("BatchBuilder produces valid records");
+                let value = position(record.value.expect("every template record has a value"));
                 lead = record.key.map_or(0, |key| value - position(key));
                 value
             })
@@ -343,7 +347,7 @@ impl Layout {
     }
 }
 
-/// The bytes between stamps, after each of them.
+/// Returns, for each record, the range of constant bytes from the end of its stamp to the next stamped byte.
 fn span_ranges(values: &[usize], lead: usize, end: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let next = values[1..].iter().map(move |next| next - lead).chain([end]);
     values.iter().zip(next).map(|(at, next)| at + STAMP_BYTES..next)
@@ -360,11 +364,11 @@ fn stamp_header(batch: &mut [u8], stamp: &Stamp, codec: Codec) {
     }
 }
 
-/// The batch with its records compressed.
+/// Returns a copy of `batch` with its records compressed and its length and CRC updated.
 fn pack(batch: &[u8], codec: Codec) -> Vec<u8> {
     let mut packed = batch[..HEADER_SIZE].to_vec();
     compress(codec, codec.default_level(), &batch[HEADER_SIZE..], &mut packed);
-    let length = i32::try_from(packed.len() - LOG_OVERHEAD).expect("settings bound a batch");
+    let length = i32::try_from(packed.len() - LOG_OVERHEAD).expect("the validated batch size fits in an i32");
     put(&mut packed, BATCH_LENGTH, length.to_be_bytes());
     let crc = crc32c::crc32c(&packed[ATTRIBUTES..]);
     put(&mut packed, CRC, crc.to_be_bytes());
@@ -379,28 +383,28 @@ fn checksum(fields: &[u8], filler_crc: u32) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&fields[8..STAMP_BYTES]), &filler_crc.to_be_bytes())
 }
 
-/// What a record says of itself.
+/// The header fields decoded from a record value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamped {
     pub(crate) producer: u64,
-    /// The partition that it was written to, if it says so.
+    /// The partition that the record was produced to; `None` if an older loadgen wrote it.
     pub(crate) partition: Option<i32>,
     pub(crate) sequence: u64,
     pub(crate) due_ns: u64,
 }
 
-/// How a value is not one of ours, or no longer.
+/// The reason a record value fails verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unverifiable {
-    /// Too short, or without the magic number: somebody else's record.
+    /// The value is too short or has the wrong magic number, so loadgen did not write it.
     Foreign,
-    /// The checksum is not that of the contents.
+    /// The checksum does not match the contents.
     Corrupt,
 }
 
-/// Reads a value and checks all of it.
+/// Verifies a record value's magic number and checksum, and decodes its header.
 pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
-    let number = |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the length was checked"));
+    let number = |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the value is at least STAMP_BYTES long"));
     if value.len() < STAMP_BYTES || number(0) >> 32 != u64::from(MAGIC) {
         return Err(Unverifiable::Foreign);
     }
@@ -429,7 +433,7 @@ mod tests {
 
     fn values(batch: &[u8]) -> Vec<Result<Stamped, Unverifiable>> {
         let view = BatchView::parse(batch).unwrap();
-        assert!(view.crc_ok(), "the batch's CRC");
+        assert!(view.crc_ok(), "the batch CRC is valid");
         let mut plain = Vec::new();
         let records = view.records(&mut Scratch::new(), &mut plain, 1 << 24).unwrap();
         records.map(|record| read(record.unwrap().value.unwrap())).collect()
@@ -455,7 +459,7 @@ mod tests {
                     let view = BatchView::parse(&batch).unwrap();
                     assert_eq!((view.producer_id(), view.producer_epoch(), view.base_sequence()), (4242, 3, 99));
                     assert_eq!(view.max_timestamp(), STAMP.wall_clock_ms);
-                    // Kept through the next round: a batch on its way must not change under it.
+                    // Hold on to the batch: later stamping must not modify a batch in flight.
                     kept.push((batch.clone(), batch.to_vec()));
                 }
                 assert!(kept.iter().all(|(sent, then)| sent[..] == then[..]));
@@ -509,7 +513,7 @@ mod tests {
                     template.bytes.len() - HEADER_SIZE
                 };
                 assert!(count == 0 || section(count) <= bytes, "{count} records fit into {bytes}");
-                assert!(section(count + 1) > bytes, "and no more");
+                assert!(section(count + 1) > bytes, "one more record does not fit");
             }
         }
     }

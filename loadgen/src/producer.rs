@@ -1,7 +1,7 @@
-//! One connection that produces: it sends what is due, and verifies every acknowledgement.
+//! A producer connection, which sends requests on schedule and verifies every acknowledgement.
 //!
-//! Invariant: a request's latency counts from when it was due, however late it was sent. Answers come in the
-//! order of the requests; a partition that this connection alone writes to gets offsets without a gap.
+//! Latency is measured from a request's scheduled time, even if it was sent late. The connection checks that responses
+//! arrive in request order, and that offsets have no gaps on partitions where it is the only writer.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -22,28 +22,28 @@ use crate::payload::{self, Stamp, Template};
 use crate::run::{Run, Sample};
 use crate::schedule::{Random, Schedule};
 
-/// Requests that are due together go to the kernel together, up to so many parts or bytes.
+/// Requests that are due together are combined into one write, up to this many buffers or `WRITE_BYTES`.
 const WRITE_CHUNKS: usize = 60;
 const WRITE_BYTES: usize = 256 << 10;
-/// The longest sleep, so that the end of the run is seen.
+/// Maximum length of one sleep, so that a stopped run is noticed promptly.
 const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 const LOOK_FOR_TIMEOUT_EVERY: Duration = Duration::from_millis(250);
-/// What the broker may take for a request.
+/// The `timeout_ms` field of each Produce request.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 
-/// What a connection is told.
+/// The parameters of one producer connection.
 pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ProduceArgs>,
     pub(crate) topic: Arc<Topic>,
     pub(crate) lane: Lane,
-    /// The connection's number, and how many there are.
+    /// Index of this connection, in `0..connections`.
     pub(crate) index: usize,
     pub(crate) lanes: usize,
 }
 
 impl Job {
-    /// Requests that this connection sends at most.
+    /// Returns this connection's share of the requests needed for `--records`, or `u64::MAX` without that option.
     fn quota(&self) -> u64 {
         let Some(records) = self.args.common.records else { return u64::MAX };
         let requests = records.div_ceil(self.args.records_in_request() as u64);
@@ -52,21 +52,21 @@ impl Job {
     }
 }
 
-/// A request on its way.
+/// A Produce request that awaits its acknowledgement.
 struct Sent {
     correlation_id: i32,
     due_ns: u64,
     sent_ns: u64,
-    /// The partitions in it, by their place in the lane, with the batches to be used again.
+    /// For each batch, its index in `partitions` and its template, which is reused afterwards.
     parts: Vec<(usize, Template)>,
 }
 
-/// A partition of the lane.
+/// The write state of one assigned partition.
 struct Partition {
     index: i32,
-    /// Sequence of the next record, from 0.
+    /// Sequence number of the next record, starting at 0.
     sequence: u64,
-    /// Offset that the next batch should get, after the first.
+    /// Expected base offset of the next batch; `None` before the first acknowledgement.
     next_offset: Option<i64>,
 }
 
@@ -74,7 +74,7 @@ struct State {
     in_flight: VecDeque<Sent>,
     free: Vec<Template>,
     partitions: Vec<Partition>,
-    /// The connection is gone or of no more use.
+    /// Whether the connection has closed or failed.
     closed: bool,
 }
 
@@ -83,7 +83,7 @@ struct Producer {
     job: Job,
     stream: Stream,
     version: i16,
-    /// Who writes, in the records.
+    /// The id that identifies this connection in its record values.
     producer: u64,
     /// Producer id and epoch, if idempotent.
     idempotent: Option<(i64, i16)>,
@@ -92,7 +92,7 @@ struct Producer {
     bell: Bell,
 }
 
-/// Runs one connection from its start to its end.
+/// Runs one producer connection to completion. An error fails and stops the whole run.
 pub(crate) async fn produce(io: Io, job: Job) {
     let (run, index) = (job.run.clone(), job.index);
     if let Err(error) = Producer::connect_and_run(io, job).await {
@@ -105,7 +105,7 @@ pub(crate) async fn produce(io: Io, job: Job) {
 impl Producer {
     async fn connect_and_run(io: Io, job: Job) -> Result<()> {
         let (led, asked) = (job.lane.partitions.len(), job.args.partitions_per_request);
-        ensure!(led >= asked, "has {led} partitions where a request takes {asked}: use fewer --connections");
+        ensure!(led >= asked, "only {led} partitions are assigned, but --partitions-per-request is {asked}; use fewer --connections");
         let mut connection = Connection::open(&io, job.lane.address).await?;
         let version = connection.versions.highest(ApiKey::Produce)?;
         let idempotent = match job.args.idempotent {
@@ -137,7 +137,7 @@ impl Producer {
             partitions: job.lane.partitions.iter().map(partition).collect(),
             closed: false,
         };
-        // Not from the seed: runs with the same seed may write to the same topic.
+        // Not derived from the seed, because runs with the same seed may write to the same topic.
         let producer = payload::producer_by(payload::own_clock(), io.random_u64());
         let (state, bell) = (RefCell::new(state), Bell::default());
         Producer { io, job, stream, version, producer, idempotent, prototype, state, bell }
@@ -189,7 +189,8 @@ impl Producer {
         self.flush(&mut outgoing).await
     }
 
-    /// Sends what is prepared; if nothing is, waits for the due time, or without one for room.
+    /// Flushes any buffered requests. If there are none, waits until `due`, or for a free in-flight slot if `due` is
+    /// `None`.
     async fn wait(&self, outgoing: &mut Outgoing, due: Option<Instant>) -> Result<()> {
         if !outgoing.chunks.is_empty() {
             return self.flush(outgoing).await;
@@ -256,7 +257,7 @@ impl Producer {
             return Ok(());
         }
         if let Err(error) = self.stream.write(chunks).await {
-            // Whoever closed the connection has said why.
+            // If another task closed the connection, it has already reported the reason.
             return if self.state(|s| s.closed) { Ok(()) } else { Err(error).context("writing to the broker") };
         }
         if self.job.args.acks == Acks(0) {
@@ -290,11 +291,11 @@ impl Producer {
 
     fn acknowledge(&self, frame: &Bytes) -> Result<()> {
         let (correlation_id, answer) = decode::<ProduceRequest<'static>>(frame, self.version)?;
-        let sent = self.state(|s| s.in_flight.pop_front()).context("an answer without a request")?;
-        ensure!(correlation_id == sent.correlation_id, "answer {correlation_id} where {} is next", sent.correlation_id);
+        let sent = self.state(|s| s.in_flight.pop_front()).context("received a response with no request in flight")?;
+        ensure!(correlation_id == sent.correlation_id, "the response has correlation id {correlation_id}, expected {}", sent.correlation_id);
         let mut answered = 0;
         for partition in answer.responses.iter().flat_map(|topic| &topic.partition_responses) {
-            let place = self.place_in(&sent, partition.index).context("an answer for another partition")?;
+            let place = self.place_in(&sent, partition.index).context("the response includes a partition that was not in the request")?;
             if partition.error_code != 0 {
                 let message = partition.error_message.as_deref().unwrap_or_default();
                 bail!("partition {}: {} {message}", partition.index, error_name(partition.error_code));
@@ -302,7 +303,7 @@ impl Producer {
             self.check_offset(place, partition.base_offset)?;
             answered += 1;
         }
-        ensure!(answered == sent.parts.len(), "{answered} of {} partitions were answered for", sent.parts.len());
+        ensure!(answered == sent.parts.len(), "the response covers {answered} of {} partitions", sent.parts.len());
         self.complete(sent);
         Ok(())
     }
@@ -317,7 +318,7 @@ impl Producer {
         self.state(|state| state.partitions[place].check_offset(base_offset, alone, self.job.args.records_per_batch()))
     }
 
-    /// Counts a request that is done with.
+    /// Records a completed request in the statistics and recycles its templates.
     fn complete(&self, sent: Sent) {
         let now = self.io.now();
         let records = self.job.args.records_in_request() as u64;
@@ -329,7 +330,7 @@ impl Producer {
         });
     }
 
-    /// Ends the run: this connection cannot go on.
+    /// Records a fatal error, closes this connection and stops the run.
     fn give_up(&self, reason: &str) {
         self.job.run.fail(|| format!("connection {}: {reason}", self.job.index));
         self.job.run.stop();
@@ -338,7 +339,7 @@ impl Producer {
         self.bell.ring();
     }
 
-    /// Gives up on a broker that does not answer.
+    /// Spawns a task that aborts the run if an acknowledgement takes longer than `--ack-timeout`.
     fn spawn_watchdog(self: Rc<Self>) {
         let io = self.io.clone();
         io.spawn(Class::Foreground, async move {
@@ -358,19 +359,20 @@ impl Producer {
 }
 
 impl Partition {
-    /// Holds an acknowledged base offset against the one before. If this connection is `alone` on the
-    /// partition it follows at once.
+    /// Checks that an acknowledged batch does not overlap the previous one. With `is_exclusive`, also checks that there
+    /// is no gap.
     fn check_offset(&mut self, base_offset: i64, alone: bool, records: usize) -> Result<()> {
         let index = self.index;
-        ensure!(base_offset >= 0, "partition {index}: acknowledged at offset {base_offset}");
+        ensure!(base_offset >= 0, "partition {index}: acknowledged at invalid offset {base_offset}");
         if let Some(expected) = self.next_offset {
             ensure!(
                 base_offset >= expected,
-                "partition {index}: offset {base_offset} was acknowledged before, {expected} is next"
+                "partition {index}: offset {base_offset} was acknowledged before; expected at least {expected}"
             );
             ensure!(
                 !alone || base_offset == expected,
-                "partition {index}: acknowledged at offset {base_offset}, {expected} is next (--shared if others write too)"
+                "partition {index}: acknowledged at offset {base_offset}, expected {expected} (use --shared \
+                 if there are other producers)"
             );
         }
         self.next_offset = Some(base_offset + records as i64);
@@ -378,7 +380,7 @@ impl Partition {
     }
 }
 
-/// What goes to the kernel next.
+/// Encoded requests buffered for the next socket write.
 #[derive(Default)]
 struct Outgoing {
     chunks: Vec<Bytes>,
@@ -409,14 +411,14 @@ mod tests {
     fn acknowledged_offsets_have_neither_gap_nor_repetition() {
         let partition = || Partition { index: 0, sequence: 0, next_offset: None };
         let mut alone = partition();
-        assert!(alone.check_offset(100, true, 10).is_ok(), "the first may be anywhere");
+        assert!(alone.check_offset(100, true, 10).is_ok(), "the first batch may have any offset");
         assert!(alone.check_offset(110, true, 10).is_ok());
-        assert!(alone.check_offset(121, true, 10).is_err(), "a gap");
-        assert!(alone.check_offset(110, true, 10).is_err(), "the same again");
+        assert!(alone.check_offset(121, true, 10).is_err(), "a gap is rejected");
+        assert!(alone.check_offset(110, true, 10).is_err(), "a repeated offset is rejected");
         let mut shared = partition();
         assert!(shared.check_offset(0, false, 10).is_ok());
         assert!(shared.check_offset(50, false, 10).is_ok());
-        assert!(shared.check_offset(59, false, 10).is_err(), "inside the batch before");
+        assert!(shared.check_offset(59, false, 10).is_err(), "an overlap with the previous batch is rejected");
         assert!(partition().check_offset(-1, false, 1).is_err());
     }
 }

@@ -1,7 +1,6 @@
-//! What a run came to, for people on standard output and for programs as JSON; and the machine it ran on.
+//! Reports the results of a run and the machine's details, as text on standard output and as JSON.
 //!
-//! Reads `/proc` and writes report files directly, not through `Io`: this is a measuring tool, and these are
-//! not on its data path.
+//! Reads `/proc` and writes files directly instead of through `Io`, because neither is on the measured data path.
 
 use std::path::Path;
 
@@ -12,27 +11,26 @@ use serde_json::json;
 use crate::config::Common;
 use crate::run::{Failures, Outcome};
 
-/// Clock ticks in a second in `/proc/PID/stat`: fixed in Linux's interface (USER_HZ).
+/// Clock ticks per second in `/proc/PID/stat` (USER_HZ, fixed by the Linux ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Processor time of a process since it began, in ticks: all its threads, those that the kernel runs for its
-/// io_uring included.
+/// The total CPU time of a process in clock ticks, across all its threads including io_uring workers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProcessTime(u64);
 
 impl ProcessTime {
-    /// Now; none if there is no such process.
+    /// Reads the current CPU time of process `pid`, or returns `None` if it does not exist.
     pub(crate) fn of(pid: u32) -> Option<ProcessTime> {
         parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// Seconds spent since then.
+    /// Returns the CPU seconds used since `earlier`.
     pub(crate) fn seconds_since(self, earlier: ProcessTime) -> f64 {
         self.0.saturating_sub(earlier.0) as f64 / TICKS_PER_SECOND
     }
 }
 
-/// utime and stime, fields 14 and 15; the command in field 2 may hold spaces and parentheses.
+/// Sums utime and stime (fields 14 and 15). The command name in field 2 may contain spaces and parentheses.
 fn parse_stat(stat: &str) -> Option<ProcessTime> {
     let (_, after_command) = stat.rsplit_once(')')?;
     let mut fields = after_command.split_whitespace().skip(11);
@@ -40,7 +38,7 @@ fn parse_stat(stat: &str) -> Option<ProcessTime> {
     Some(ProcessTime(ticks()? + ticks()?))
 }
 
-/// The machine.
+/// A description of the machine that loadgen runs on.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Machine {
     kernel: Option<String>,
@@ -59,7 +57,7 @@ fn load_average() -> Option<String> {
 }
 
 impl Machine {
-    /// As it is before the run.
+    /// Collects the machine's details. Call before the run, since they include the load average.
     pub(crate) fn now() -> Machine {
         let cpuinfo = line_of("/proc/cpuinfo").unwrap_or_default();
         let model = cpuinfo.lines().find(|line| line.starts_with("model name")).and_then(|line| line.split_once(':'));
@@ -73,24 +71,24 @@ impl Machine {
     }
 }
 
-/// Everything there is to tell.
+/// The settings and results of a finished run.
 pub(crate) struct Report<'a> {
-    /// `produce` or `consume`.
+    /// The subcommand: `produce` or `consume`.
     pub(crate) command: &'static str,
     pub(crate) common: &'a Common,
     /// The settings, defaults included.
     pub(crate) settings: serde_json::Value,
     pub(crate) machine: Machine,
     pub(crate) partitions: usize,
-    /// As many as there are: no more than have something to do.
+    /// Number of connections actually used, which may be lower than `--connections`.
     pub(crate) connections: usize,
-    /// What a latency is.
+    /// A description of how latency was measured.
     pub(crate) latency: &'static str,
     pub(crate) outcome: Outcome,
     pub(crate) failures: Failures,
 }
 
-/// `value` per `unit`, if there is any unit.
+/// Returns `value / unit`, or `None` if `unit` is not positive.
 fn per(value: f64, unit: f64) -> Option<f64> {
     (unit > 0.0).then(|| value / unit)
 }
@@ -104,7 +102,7 @@ impl Report<'_> {
         self.outcome.totals.records as f64 / 1e6
     }
 
-    /// Prints the summary, and writes the files that were asked for.
+    /// Prints the summary and writes the `--json` and `--hgrm` files, if requested.
     pub(crate) fn publish(&self) -> Result<()> {
         self.print();
         if let Some(path) = &self.common.json {

@@ -1,8 +1,7 @@
-//! What the connections of a run share: the clock's marks, the counters, the failures; and the task that
-//! watches them, prints a line each second and takes the measurement.
+//! The state shared by a run's connections (start time, counters, failures), and the watcher task that prints progress
+//! and takes the measurement.
 //!
-//! Invariant: what is measured lies between two snapshots of the same counters, clock and processor times.
-//! Does not know what is produced or consumed.
+//! Invariant: the result is the difference between two snapshots of the same counters, clock and CPU times.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,58 +13,58 @@ use serde::Serialize;
 use crate::histogram::{Latencies, milliseconds};
 use crate::report::ProcessTime;
 
-/// Failures that are kept word for word; the rest is counted.
+/// Number of failure messages that are kept. Further failures are only counted.
 const FAILURES_KEPT: usize = 20;
-/// Between the last connection's readiness and the start, so that every core sees the start ahead.
+/// Delay between the last connection becoming ready and the start, so that every core learns the start time in advance.
 const LEAD: Duration = Duration::from_millis(20);
-/// How often the watcher looks.
+/// How often the watcher polls the run's state.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// What the connections of one core add up.
+/// The statistics of one core's connections.
 struct Counters {
     totals: Totals,
-    /// Since the watcher last took it.
+    /// Latencies since the last progress row.
     second: Latencies,
-    /// Of what was due in the measured time.
+    /// Latencies of the requests that were due after the warm-up.
     measured: Latencies,
 }
 
-/// Sums since the start.
+/// Cumulative record, byte and request counts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Totals {
-    /// Acknowledged, or consumed and verified.
+    /// Records acknowledged, or consumed and verified.
     pub(crate) records: u64,
-    /// Of their values.
+    /// Total size of the record values, in bytes.
     pub(crate) bytes: u64,
-    /// Requests answered.
+    /// Number of completed requests.
     pub(crate) requests: u64,
-    /// When the last records came, in ns.
+    /// Time of the last completed request that had records, in nanoseconds.
     last_ns: u64,
 }
 
-/// One connection, as the watcher sees it.
+/// The progress of one connection, published for the watcher.
 struct Gauge {
     /// When the next request is due; `u64::MAX` if none is or there is no schedule.
     next_due_ns: AtomicU64,
     in_flight: AtomicU64,
 }
 
-/// How long a run takes.
+/// The durations of a run's warm-up and measurement phases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Span {
     pub(crate) warmup: Duration,
     pub(crate) measured: Duration,
 }
 
-/// Shared by all cores.
+/// The state of one load run, shared by all cores.
 pub(crate) struct Run {
     span: Span,
     gauges: Vec<Gauge>,
     cores: Vec<Mutex<Counters>>,
     ready: AtomicUsize,
     done: AtomicUsize,
-    /// Zero until it is set.
+    /// The common start time in nanoseconds; zero until all connections are ready.
     start_ns: AtomicU64,
     stop: AtomicBool,
     records: AtomicU64,
@@ -74,16 +73,16 @@ pub(crate) struct Run {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Failures {
-    /// All of them.
+    /// Total number of failures.
     pub(crate) count: u64,
-    /// The first of them.
+    /// The messages of the earliest failures.
     pub(crate) first: Vec<String>,
 }
 
-/// A second of the run.
+/// The statistics of one second of the run.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Row {
-    /// Seconds since the start, at the row's end.
+    /// End of this row's interval, in seconds since the start.
     pub(crate) second: f64,
     pub(crate) warmup: bool,
     pub(crate) records_per_s: f64,
@@ -92,33 +91,33 @@ pub(crate) struct Row {
     pub(crate) p99_ms: Option<f64>,
     pub(crate) max_ms: Option<f64>,
     pub(crate) in_flight: u64,
-    /// How far the connection that is furthest behind is behind its schedule.
+    /// The largest delay of any connection relative to its schedule, in milliseconds.
     pub(crate) lag_ms: f64,
 }
 
-/// What a run came to.
+/// The measured results of a run.
 pub(crate) struct Outcome {
-    /// In the measured time.
+    /// Totals of the measurement phase, excluding warm-up.
     pub(crate) totals: Totals,
     pub(crate) seconds: f64,
-    /// The warm-up was over before the run was.
+    /// Whether the run lasted beyond its warm-up.
     pub(crate) is_measured: bool,
-    /// Since the start, with the warm-up.
+    /// Totals of the whole run, including warm-up.
     pub(crate) all: Totals,
     pub(crate) latencies: Latencies,
     pub(crate) rows: Vec<Row>,
-    /// Processor seconds in the measured time, of the broker and of this process.
+    /// The broker's CPU seconds during the measurement phase. `own_cpu_s` is the same for loadgen.
     pub(crate) broker_cpu_s: Option<f64>,
     pub(crate) own_cpu_s: Option<f64>,
 }
 
-/// Locks; what a thread that panicked left behind is of no interest, since a panic ends the process.
+/// Locks `mutex`, ignoring poisoning, since a panic ends the process anyway.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Run {
-    /// A run of `lanes` connections on `cores` cores.
+    /// Creates a run with `connections` connections on `cores` cores.
     pub(crate) fn new(span: Span, lanes: usize, cores: usize) -> Run {
         let gauge = |_| Gauge { next_due_ns: AtomicU64::new(u64::MAX), in_flight: AtomicU64::new(0) };
         let counters = |_| {
@@ -138,7 +137,8 @@ impl Run {
         }
     }
 
-    /// A connection is ready; completes at the common start and gives it. None if the run is over already.
+    /// Marks a connection as ready, then waits for the common start time and returns it. Returns `None` if the run was
+    /// stopped first.
     pub(crate) async fn start(&self, io: &Io) -> Option<Instant> {
         self.ready.fetch_add(1, Relaxed);
         loop {
@@ -154,28 +154,28 @@ impl Run {
         }
     }
 
-    /// When to send or fetch no more, if the run began at `start`.
+    /// Returns the time at which a run that began at `start` stops sending requests.
     pub(crate) fn end(&self, start: Instant) -> Instant {
         start + self.span.warmup + self.span.measured
     }
 
-    /// A connection has ended.
+    /// Marks a connection as finished.
     pub(crate) fn lane_done(&self, lane: usize) {
         self.plan(lane, None);
         self.done.fetch_add(1, Relaxed);
     }
 
-    /// Asks all connections to end.
+    /// Signals all connections to stop.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Relaxed);
     }
 
-    /// Whether they have been asked to.
+    /// Returns true once the run has been signalled to stop.
     pub(crate) fn is_over(&self) -> bool {
         self.stop.load(Relaxed)
     }
 
-    /// The run has failed; it may go on.
+    /// Records a failure without stopping the run.
     pub(crate) fn fail(&self, failure: impl FnOnce() -> String) {
         let mut failures = lock(&self.failures);
         failures.count += 1;
@@ -184,22 +184,22 @@ impl Run {
         }
     }
 
-    /// What has failed.
+    /// Returns the failures recorded so far.
     pub(crate) fn failures(&self) -> Failures {
         lock(&self.failures).clone()
     }
 
-    /// Says when a connection's next request is due.
+    /// Publishes when a connection's next request is due.
     pub(crate) fn plan(&self, lane: usize, due_ns: Option<u64>) {
         self.gauges[lane].next_due_ns.store(due_ns.unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Says how many requests of a connection are in flight.
+    /// Publishes a connection's number of in-flight requests.
     pub(crate) fn in_flight(&self, lane: usize, requests: usize) {
         self.gauges[lane].in_flight.store(requests as u64, Relaxed);
     }
 
-    /// Counts an answered request on `core`. Gives the records of all cores so far.
+    /// Records a completed request on `core`. Returns the total record count across all cores.
     pub(crate) fn answered(&self, core: usize, now: Instant, records: u64, bytes: u64, latency: Option<Sample>) -> u64 {
         let measured_from = self.start_ns.load(Relaxed).saturating_add(self.span.warmup.as_nanos() as u64);
         let mut counters = lock(&self.cores[core]);
@@ -216,7 +216,7 @@ impl Run {
         self.records.fetch_add(records, Relaxed) + records
     }
 
-    /// Adds a latency alone.
+    /// Records a latency sample without counting a request.
     pub(crate) fn sample(&self, core: usize, sample: Sample) {
         let measured_from = self.start_ns.load(Relaxed).saturating_add(self.span.warmup.as_nanos() as u64);
         lock(&self.cores[core]).add(sample, measured_from);
@@ -252,10 +252,10 @@ impl Run {
     }
 }
 
-/// One latency.
+/// One latency measurement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sample {
-    /// When it should have begun.
+    /// The request's scheduled send time, in nanoseconds.
     pub(crate) due_ns: u64,
     pub(crate) latency_ns: u64,
 }
@@ -269,7 +269,7 @@ impl Counters {
     }
 }
 
-/// Counters, clock and processor times at one moment.
+/// The counters and CPU times at one instant.
 struct Snapshot {
     at: Instant,
     totals: Totals,
@@ -277,17 +277,17 @@ struct Snapshot {
     own: Option<ProcessTime>,
 }
 
-/// Watches a run from its start to its end. On one core.
+/// The task that starts and measures a run. Runs on the first core.
 pub(crate) struct Watcher<'a> {
     pub(crate) io: &'a Io,
     pub(crate) run: &'a Run,
     pub(crate) broker_pid: Option<u32>,
-    /// Whether to print a line each second.
+    /// Whether to print a progress line every second.
     pub(crate) prints: bool,
 }
 
 impl Watcher<'_> {
-    /// Starts the run when all connections are ready, and gives its outcome when all have ended.
+    /// Starts the run once all connections are ready, and returns its results once all have finished.
     pub(crate) async fn watch(&self) -> Outcome {
         let lanes = self.run.gauges.len();
         while self.run.ready.load(Relaxed) < lanes && !self.run.is_over() {
@@ -385,14 +385,14 @@ fn print_row(row: &Row) {
     );
 }
 
-/// Whether an open loop falls behind for good: its lag at the end is more than a moment, and it has grown since the middle of the
-/// measured time. (How much it was then says nothing: it grows during the warm-up too.)
+/// Returns true if an open-loop run keeps falling behind: its final lag is significant and has grown since the middle
+/// of the measurement. Growth is a difference rather than a ratio, because lag also builds up during warm-up.
 pub(crate) fn backlog_grows(rows: &[Row]) -> bool {
     const A_MOMENT_MS: f64 = 250.0;
     let measured: Vec<&Row> = rows.iter().filter(|row| !row.warmup).collect();
     let Some(last) = measured.last() else { return false };
     let middle = measured[measured.len() / 2];
-    // Two rows at least, or the middle is the end.
+    // With fewer than three rows, the middle row is the last one, so growth cannot be measured.
     last.lag_ms > A_MOMENT_MS && (measured.len() < 3 || last.lag_ms - middle.lag_ms > A_MOMENT_MS / 2.0)
 }
 
@@ -420,10 +420,10 @@ mod tests {
         assert!(backlog_grows(&rows(&[100.0, 200.0, 300.0, 400.0, 500.0])));
         assert!(backlog_grows(&rows(&[-5000.0, 0.0, 0.0, 900.0])));
         assert!(backlog_grows(&rows(&[1000.0])), "a short run that is a second behind");
-        assert!(backlog_grows(&rows(&[-2000.0, 2200.0, 2400.0, 2600.0, 2800.0])), "it began in the warm-up");
-        assert!(!backlog_grows(&rows(&[900.0, 910.0, 905.0, 915.0, 910.0])), "a lag that stays");
-        assert!(!backlog_grows(&rows(&[0.0, 3000.0, 2000.0, 1000.0, 0.0])), "a stall that was made up for");
-        assert!(!backlog_grows(&rows(&[0.0, 0.0, 0.0, 200.0])), "a moment");
+        assert!(backlog_grows(&rows(&[-2000.0, 2200.0, 2400.0, 2600.0, 2800.0])), "the backlog began during warm-up");
+        assert!(!backlog_grows(&rows(&[900.0, 910.0, 905.0, 915.0, 910.0])), "a constant lag is not growth");
+        assert!(!backlog_grows(&rows(&[0.0, 3000.0, 2000.0, 1000.0, 0.0])), "the run recovered from the stall");
+        assert!(!backlog_grows(&rows(&[0.0, 0.0, 0.0, 200.0])), "a small lag is tolerated");
         assert!(!backlog_grows(&rows(&[-9000.0])) && !backlog_grows(&[]));
     }
 }

@@ -1,24 +1,24 @@
-//! When requests are due: an open loop's schedule, made before and whatever the broker does.
+//! The open-loop schedule that determines when each request is due.
 //!
-//! Invariant: due times never decrease, and depend on nothing but the seed, the rate and the start; so a
-//! broker that stalls finds the requests of its stall waiting, each with the time at which it was due. Does
-//! not know clocks: times are nanoseconds on whatever clock the start was read from.
+//! Invariant: due times never decrease and depend only on the seed, the rate and the start, never on the broker.
+//! Requests delayed by a broker stall therefore keep their original due times. Times are nanoseconds on the caller's
+//! clock.
 
 use crate::config::Arrival;
 
-/// A small generator of random numbers (SplitMix64; Steele, Lea and Flood, 2014): the same seed, the same run.
+/// A small deterministic random number generator (SplitMix64; Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone)]
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// The sequence of `seed`, and of `stream` among those of the seed.
+    /// Creates a generator. Each `stream` gives a different sequence for the same `seed`.
     pub(crate) fn new(seed: u64, stream: u64) -> Random {
         let mut random = Random(seed ^ stream.wrapping_mul(0xd1b5_4a32_d192_ed03));
         random.next();
         random
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -27,30 +27,30 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Uniform in (0, 1].
+    /// Returns a uniformly distributed number in `(0, 1]`.
     pub(crate) fn unit(&mut self) -> f64 {
         ((self.next() >> 11) + 1) as f64 / (1u64 << 53) as f64
     }
 }
 
-/// One connection's requests in time.
+/// The due times of one connection's requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
     arrival: Arrival,
     /// Mean time from one request to the next, in ns.
     interval: f64,
     start: f64,
-    /// Requests that are past.
+    /// Index of the next request.
     index: u64,
     burst: u64,
-    /// With [`Arrival::Poisson`], the time of the next request after the start.
+    /// For [`Arrival::Poisson`], the due time of the next request in nanoseconds after the start.
     elapsed: f64,
     random: Random,
 }
 
 impl Schedule {
-    /// `per_second` requests a second in the mean, for connection `lane` of `lanes`. Evenly spread
-    /// connections take turns instead of all sending at once.
+    /// Creates a schedule with a mean of `per_second` requests per second. `connection` is the connection's index and
+    /// the total count, used to stagger the connections so that they do not all send at once.
     pub(crate) fn new(
         arrival: Arrival,
         per_second: f64,
@@ -59,7 +59,7 @@ impl Schedule {
         lane: (usize, usize),
         seed: u64,
     ) -> Schedule {
-        assert!(per_second > 0.0, "a rate is above zero");
+        assert!(per_second > 0.0, "the request rate must be positive");
         let interval = 1e9 / per_second;
         let (lane, lanes) = lane;
         let burst = match arrival {
@@ -75,17 +75,17 @@ impl Schedule {
         Schedule { arrival, interval, start, index: 0, burst, elapsed, random }
     }
 
-    /// When the next request is due.
+    /// Returns the due time of the next request, in nanoseconds.
     pub(crate) fn due(&self) -> u64 {
         let after = match self.arrival {
             Arrival::Poisson => self.elapsed,
-            // Multiplied, not added up, so that no error accumulates.
+            // Multiply instead of summing intervals, so that rounding errors do not accumulate.
             Arrival::Uniform | Arrival::Burst => (self.index / self.burst * self.burst) as f64 * self.interval,
         };
         (self.start + after) as u64
     }
 
-    /// Goes on to the request after that.
+    /// Advances to the following request.
     pub(crate) fn advance(&mut self) {
         self.index += 1;
         if self.arrival == Arrival::Poisson {
@@ -94,7 +94,7 @@ impl Schedule {
     }
 }
 
-/// An exponentially distributed time with the given mean.
+/// Returns an exponentially distributed interval with the given mean.
 fn gap(random: &mut Random, mean: f64) -> f64 {
     -random.unit().ln() * mean
 }
@@ -142,7 +142,8 @@ mod tests {
         assert!(due.is_sorted());
         let mean = (due[due.len() - 1] - START) as f64 / due.len() as f64;
         assert!((980.0..1020.0).contains(&mean), "mean gap {mean} ns instead of 1000");
-        // Of exponential gaps, 1 - 1/e are shorter than the mean; of even ones, none or all.
+        // In an exponential distribution, 1 - 1/e of the gaps are below the mean. With even spacing it would be none or
+        // all.
         let short = due.windows(2).filter(|pair| pair[1] - pair[0] < 1000).count() as f64 / due.len() as f64;
         assert!((0.62..0.645).contains(&short), "{short} of the gaps are short");
         assert_eq!(due, times(&mut schedule(9), 100_000));

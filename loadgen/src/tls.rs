@@ -1,4 +1,4 @@
-//! TLS towards brokers, the same for all connections of a run.
+//! The TLS client configuration shared by all connections of a run.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -12,7 +12,8 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 static TLS: OnceLock<(Arc<ClientConfig>, ServerName<'static>)> = OnceLock::new();
 
-/// From now on connections are under TLS, to who has a certificate of that authority for the host of `bootstrap`.
+/// Enables TLS for all later connections. Brokers must present a certificate for the host of `bootstrap`, signed by a
+/// CA in `ca_file`.
 pub(crate) fn believe(authority: &Path, bootstrap: &str) -> Result<()> {
     let mut roots = RootCertStore::empty();
     for certificate in
@@ -28,7 +29,7 @@ pub(crate) fn believe(authority: &Path, bootstrap: &str) -> Result<()> {
     Ok(())
 }
 
-/// The stream to speak by.
+/// Performs the TLS handshake if TLS is enabled; otherwise returns `stream` unchanged.
 pub(crate) async fn begin(stream: Stream) -> Result<Stream> {
     let Some((config, name)) = TLS.get() else { return Ok(stream) };
     let stream = stream.with_tls(ClientConnection::new(config.clone(), name.clone())?);

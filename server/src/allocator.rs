@@ -1,8 +1,8 @@
-//! The process's memory: mimalloc for what is small, the system itself for what is large.
+//! The global allocator: mimalloc for small allocations, `mmap` for large ones.
 //!
-//! An allocator keeps what is freed for a while, in the hope that it is wanted again. Of batches and answers of many
-//! megabytes a few fill `--memory` that way, on top of what the accounts know. So they are mappings of their own, gone
-//! with the last use, and they grow without a copy.
+//! mimalloc caches freed memory for reuse. The memory budget does not see that cache, and a few freed batches or
+//! responses of many megabytes would push the process over `--memory`. Each large allocation therefore gets its own
+//! mapping, which is unmapped as soon as it is freed and can grow without a copy.
 
 #![allow(unsafe_code)]
 
@@ -11,42 +11,43 @@ use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
 
-/// Larger allocations are mappings, in bytes. Pools of buffers and ordinary requests stay below: a mapping costs a page
-/// fault for each 4 KiB.
+/// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`. Buffer pools and ordinary requests stay
+/// below this size, because a new mapping costs one page fault per 4 KiB.
 const LARGEST_SMALL: usize = 2 << 20;
-/// A mapping begins on a page.
+/// Page size in bytes, which is the alignment that `mmap` guarantees.
 const PAGE: usize = 4096;
 
 /// The global allocator of the broker.
 pub struct Allocator;
 
 unsafe extern "C" {
-    /// Of mimalloc: gives back what the thread's allocations have left free, at once if `force`, or else what has been free
-    /// for a while.
+    /// mimalloc: returns the calling thread's free memory to the OS. Without `force`, only memory older than the purge
+    /// delay is returned.
     fn mi_collect(force: bool);
-    /// Of mimalloc: sets one of its options.
+    /// mimalloc: sets a runtime option.
     fn mi_option_set(option: libc::c_int, value: libc::c_long);
 }
 
-/// `mi_option_purge_delay`: how long what is free stays the process's, in milliseconds; 1000 by default.
+/// Id of `mi_option_purge_delay`: how long mimalloc keeps freed memory, in milliseconds (default 1000).
 const PURGE_DELAY: libc::c_int = 15;
 
-/// With less memory than this what was freed a second ago may be a tenth of all, which `--memory` does not allow for.
+/// Memory limit in bytes below which the purge delay is shortened. On such a node, memory freed in the last second can
+/// reach a tenth of the total, and `--memory` has no headroom for that.
 const MEMORY_TO_SPARE: u64 = 1 << 30;
 
-/// Tells it how much memory the process may use, in bytes. With little, what is free is given back soon: that costs page
-/// faults, a tenth of a processor's time under load.
+/// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
+/// sooner; the extra page faults cost about a tenth of a CPU under load.
 pub fn bound(memory_bytes: u64) {
     if memory_bytes < MEMORY_TO_SPARE {
-        // SAFETY: it is a number among others, which is only read by allocations and collections.
+        // SAFETY: the option is a plain integer that allocations and collections only read.
         unsafe { mi_option_set(PURGE_DELAY, 10) };
     }
 }
 
-/// Gives back to the system what this thread has freed a while ago. Mimalloc looks at that only when the thread allocates,
-/// and an idle core does not.
+/// Returns this thread's freed memory to the OS once the purge delay has passed. mimalloc only does so by itself when
+/// the thread allocates, which an idle core does not.
 pub fn give_back() {
-    // SAFETY: any thread may call it at any time.
+    // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { mi_collect(false) };
 }
 
@@ -54,22 +55,23 @@ fn is_mapped(layout: Layout) -> bool {
     layout.size() > LARGEST_SMALL && layout.align() <= PAGE
 }
 
-/// A new mapping of zeros; null if there is no memory.
+/// Creates a zero-filled anonymous mapping of `size` bytes. Returns null if out of memory.
 fn map(size: usize) -> *mut u8 {
     let (access, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: a new anonymous mapping touches no memory that anybody has.
+    // SAFETY: a new anonymous mapping does not overlap memory in use.
     let mapped = unsafe { libc::mmap(null_mut(), size, access, kind, -1, 0) };
     if mapped == libc::MAP_FAILED { null_mut() } else { mapped.cast() }
 }
 
-// SAFETY: which of the two an allocation is of follows from its layout alone, which whoever frees it gives again.
-// Mappings are aligned to pages and do not overlap; the rest is mimalloc's contract.
+// SAFETY: the layout determines whether an allocation belongs to mimalloc or is a mapping, and the caller passes the
+// same layout to free it. Mappings are page-aligned and do not overlap. mimalloc upholds the contract for all other
+// allocations.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout) {
             return map(layout.size());
         }
-        // SAFETY: the caller's.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { MiMalloc.alloc(layout) }
     }
 
@@ -77,38 +79,39 @@ unsafe impl GlobalAlloc for Allocator {
         if is_mapped(layout) {
             return map(layout.size());
         }
-        // SAFETY: the caller's.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
         if is_mapped(layout) {
-            // SAFETY: `map` gave it for this size, and the caller does not use it any more. An error would leave it mapped.
+            // SAFETY: `map` returned this pointer for this size, and the caller no longer uses it. A failure would only
+            // leak the mapping.
             unsafe { libc::munmap(memory.cast(), layout.size()) };
         } else {
-            // SAFETY: the caller's.
+            // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
             unsafe { MiMalloc.dealloc(memory, layout) }
         }
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller gives a size that is a layout's with this alignment.
+        // SAFETY: the caller guarantees that `size` forms a valid layout with this alignment.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         match (is_mapped(layout), is_mapped(new)) {
-            // SAFETY: the caller's.
+            // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`.
             (false, false) => unsafe { MiMalloc.realloc(memory, layout, size) },
             (true, true) => {
-                // SAFETY: the mapping is the caller's; what moves is not used at its old place any more.
+                // SAFETY: the caller owns the mapping and does not use the old address after a move.
                 let moved = unsafe { libc::mremap(memory.cast(), layout.size(), size, libc::MREMAP_MAYMOVE) };
                 if moved == libc::MAP_FAILED { null_mut() } else { moved.cast() }
             }
             _ => {
-                // SAFETY: both are the caller's layouts.
+                // SAFETY: the caller guarantees that the new layout is valid.
                 let moved = unsafe { self.alloc(new) };
                 if !moved.is_null() {
-                    // SAFETY: two allocations do not overlap, and each has at least so many bytes.
+                    // SAFETY: the two allocations do not overlap, and both are at least as large as the copy.
                     unsafe { memory.copy_to_nonoverlapping(moved, layout.size().min(size)) };
-                    // SAFETY: the caller does not use it any more.
+                    // SAFETY: the caller no longer uses the old allocation.
                     unsafe { self.dealloc(memory, layout) };
                 }
                 moved
@@ -123,19 +126,19 @@ mod tests {
 
     use super::*;
 
-    /// One test at a time: what is resident is all of the process's.
+    /// Serializes the tests, because resident memory is measured for the whole process.
     static ALONE: Mutex<()> = Mutex::new(());
 
     fn resident_bytes() -> usize {
-        let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux");
-        statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).expect("a number") * PAGE
+        let statm = std::fs::read_to_string("/proc/self/statm").expect("/proc/self/statm is readable");
+        statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).expect("the second field of statm is a page count") * PAGE
     }
 
-    /// Makes an allocation, fills it, and takes it through all these sizes.
+    /// Allocates and fills `sizes[0]` bytes, then reallocates to each further size and checks the contents.
     fn resized(sizes: &[usize]) {
-        let layout = |size| Layout::from_size_align(size, 8).expect("a small alignment");
+        let layout = |size| Layout::from_size_align(size, 8).expect("the layout is valid");
         let mut size = sizes[0];
-        // SAFETY: the layouts are those of the allocation, and only its own bytes are touched.
+        // SAFETY: each layout matches the allocation, and all accesses are in bounds.
         unsafe {
             let mut memory = Allocator.alloc_zeroed(layout(size));
             assert!((0..size).all(|at| *memory.add(at) == 0));
@@ -144,7 +147,7 @@ mod tests {
             for next in &sizes[1..] {
                 memory = Allocator.realloc(memory, layout(size), *next);
                 size = *next;
-                assert_eq!(*memory.add(100), 7, "what it held moves with it");
+                assert_eq!(*memory.add(100), 7, "realloc preserves the contents");
                 memory.add(size - 1).write(9);
             }
             Allocator.dealloc(memory, layout(size));
@@ -158,16 +161,16 @@ mod tests {
     }
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "the allocator has a clock of its own")]
+    #[expect(clippy::disallowed_methods, reason = "mimalloc uses the real clock")]
     fn with_little_memory_what_is_free_is_given_back_soon() {
         let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
         bound(64 << 20);
-        // What was freed before has the default delay, and what is freed next would be given back with it.
+        // Wait out the default purge delay of earlier frees. Otherwise the next frees would be purged on that schedule.
         std::thread::sleep(std::time::Duration::from_millis(1100));
         give_back();
         let before = resident_bytes();
-        let layout = Layout::from_size_align(100 << 10, 8).expect("a small alignment");
-        // SAFETY: each is filled within its layout, and freed with the same.
+        let layout = Layout::from_size_align(100 << 10, 8).expect("the layout is valid");
+        // SAFETY: each allocation is written in bounds and freed with its own layout.
         unsafe {
             let all = [(); 1000].map(|()| Allocator.alloc(layout));
             all.iter().for_each(|memory| memory.write_bytes(1, layout.size()));
@@ -176,7 +179,7 @@ mod tests {
         std::thread::sleep(std::time::Duration::from_millis(50));
         give_back();
         let kept = resident_bytes().saturating_sub(before);
-        assert!(kept < 32 << 20, "{kept} bytes stay of 100 MB");
+        assert!(kept < 32 << 20, "{kept} bytes are still resident after freeing 100 MB");
     }
 
     #[test]
@@ -187,6 +190,6 @@ mod tests {
             resized(&[64 << 20]);
         }
         let kept = resident_bytes().saturating_sub(before);
-        assert!(kept < 32 << 20, "{kept} bytes stay");
+        assert!(kept < 32 << 20, "{kept} bytes are still resident");
     }
 }

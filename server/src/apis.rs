@@ -1,23 +1,24 @@
-//! The APIs that are served, each once.
+//! The single list of Kafka APIs that the broker supports.
 
 use engine::metadata::brokers::EndpointType;
 use engine::protocol::ApiKey;
 
-/// Declares the APIs that are served: whoever matches on [`Api`] has to serve all that is listed here.
+/// Declares the supported APIs. Matches on [`Api`] are exhaustive, so listing an API without a handler is a compile
+/// error.
 macro_rules! served {
     ($($api:ident,)*) => {
-        /// An API that is served.
+        /// A Kafka API that the broker supports.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[expect(missing_docs, reason = "they are ApiKey's")]
+        #[expect(missing_docs, reason = "the variants are documented on ApiKey")]
         pub enum Api {
             $($api,)*
         }
 
-        /// The APIs that are served, by key.
+        /// The keys of all supported APIs, in ascending order.
         pub const SERVED: &[ApiKey] = &[$(ApiKey::$api,)*];
 
         impl Api {
-            /// That of a key; `None` if it is not served.
+            /// Returns the API for `key`, or `None` if it is not supported.
             pub fn of(key: ApiKey) -> Option<Api> {
                 match key {
                     $(ApiKey::$api => Some(Api::$api),)*
@@ -105,7 +106,7 @@ served! {
 }
 
 impl Api {
-    /// Whether it asks the controller for a change that ACLs have to allow.
+    /// Returns true if the API asks the controller for a metadata change that is subject to ACLs.
     pub fn changes_the_cluster(self) -> bool {
         matches!(
             self,
@@ -128,7 +129,8 @@ impl Api {
         )
     }
 
-    /// Whether it waits for other cores or nodes with all that it names unpacked, and no producer or consumer needs it.
+    /// Returns true for admin APIs that keep the whole decoded request in memory while they wait for other cores or
+    /// nodes. Producers and consumers need none of them.
     pub fn waits_unpacked(self) -> bool {
         self.changes_the_cluster()
             || matches!(
@@ -143,7 +145,8 @@ impl Api {
             )
     }
 
-    /// Whether it is served to who comes by such an endpoint. A controller's has what needs no shard, as Kafka's (KIP-919).
+    /// Returns true if the API is available on listeners of `endpoint_type`. As in Kafka (KIP-919), a controller
+    /// listener offers only a subset: APIs that need no shard.
     pub fn is_served_at(self, endpoint_type: EndpointType) -> bool {
         endpoint_type == EndpointType::Broker
             || matches!(

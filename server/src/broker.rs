@@ -1,7 +1,7 @@
-//! The broker on one core: what its connections and handlers share.
+//! Per-core broker state, shared by that core's connections and request handlers.
 //!
-//! The invariant: nothing in a [`Broker`] is shared with another core but what is `Send` and said so. It does not know
-//! bytes or files.
+//! Invariant: a [`Broker`] shares with other cores only values that are `Send` and documented as shared. This module
+//! knows nothing of the wire format or of files.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,93 +36,94 @@ use crate::security::lobby::Lobby;
 use crate::security::node::Security;
 use crate::unpacking::Half;
 
-/// What the node is told at its start; the cores share it.
+/// The node's startup configuration, shared by all cores.
 pub struct BrokerConfig {
-    /// The engine's part.
+    /// The engine's configuration.
     pub node: Arc<NodeConfig>,
-    /// Its listeners, and whom they believe.
+    /// The listeners and their authentication settings.
     pub security: Security,
-    /// What the cores tell each other without messages.
+    /// Mutable state shared by all cores.
     pub shared: Shared,
 }
 
-/// What the cores tell each other without messages.
+/// Node-wide state that cores access directly, through atomics and locks instead of messages.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// Connections open on all cores.
+    /// Number of open client connections across all cores.
     pub connections: AtomicUsize,
-    /// Those of them that have come too fast, and wait to be closed.
+    /// Number of open connections that exceeded the connection rate quota and are waiting to be closed.
     pub held_back: AtomicUsize,
-    /// The same by the addresses that they are from.
+    /// Number of open connections per client IP address.
     pub addresses: Mutex<BTreeMap<IpAddr, i64>>,
     /// Whether clients can connect.
     pub listening: AtomicBool,
-    /// Whether the node has been asked to stop.
+    /// Whether shutdown has been requested.
     pub stopping: AtomicBool,
-    /// Whether it has stopped.
+    /// Whether shutdown has completed.
     pub stopped: AtomicBool,
-    /// What clients under a quota have used.
+    /// Recent usage of the clients that have a quota.
     pub accounts: Arc<Mutex<Accounts>>,
-    /// What each core counts, in the order of their starts.
+    /// The statistics of each core, in the order the cores started.
     pub stats: Mutex<Vec<Arc<CoreStats>>>,
 }
 
-/// What the connections and handlers of one core share.
+/// State shared by the connections and request handlers of one core.
 pub struct Broker {
     /// The engine on this core.
     pub core: Core,
-    /// What the node was told.
+    /// The node's startup configuration.
     pub config: Arc<BrokerConfig>,
     /// The fetch sessions of this core's connections.
     pub fetch_sessions: RefCell<FetchSessions>,
     /// The share sessions of this core's connections.
     pub share_sessions: RefCell<ShareSessions>,
-    /// Producer ids that this core may give out.
+    /// The unused part of the producer id block allocated to this core.
     pub producer_ids: RefCell<Range<i64>>,
-    /// What of the configs every request asks for.
+    /// Static configs that requests read frequently.
     pub limits: FixedLimits,
-    /// Who may do what; `None` if everyone may do everything.
+    /// The ACL authorizer; `None` if authorization is disabled.
     pub authorizer: Option<Arc<Authorizer>>,
-    /// What it has allowed of late.
+    /// Cache of recently allowed topic operations.
     pub decisions: RefCell<Decisions>,
-    /// Where it is written down what was refused and changed.
+    /// The audit log, which records denied requests and administrative changes.
     pub audit: Audit,
-    /// The connections whose clients are not known yet.
+    /// This core's connections that have not authenticated yet.
     pub lobby: Rc<Lobby>,
-    /// How much clients use.
+    /// Tracks client usage and computes throttle times.
     pub quotas: Rc<QuotaManager>,
-    /// Rings when the node stops.
+    /// Notified when the node begins to shut down.
     pub stopping: Bell,
-    /// Rings when somebody waits for the memory of answers.
+    /// Notified when a request is waiting for response memory.
     pub wants_room: Bell,
-    /// What large ListOffsets and DeleteRecords are unpacked into: they wait for logs, as long as a topic's owner likes.
+    /// Memory for decoding large ListOffsets and DeleteRecords requests. They have a separate pool because they wait
+    /// for logs, and a topic's owner can make that wait arbitrarily long.
     pub unpacked_for_logs: Half,
-    /// What other large requests are.
+    /// Memory for decoding all other large requests.
     pub unpacked: Half,
 }
 
-/// Configs that change only by a restart, read once.
+/// Configs that are read once at startup; changing them requires a restart.
 #[derive(Debug, Clone, Copy)]
 pub struct FixedLimits {
     /// The largest request in bytes (`socket.request.max.bytes`).
     pub request_bytes: usize,
-    /// The most elements of all arrays of a request, by `--memory`.
+    /// Maximum total number of array elements in one request, derived from `--memory`.
     pub request_elements: usize,
-    /// The most bytes of a Fetch answer (`fetch.max.bytes`).
+    /// Maximum size of a Fetch response in bytes (`fetch.max.bytes`).
     pub fetch_bytes: usize,
     /// Whether consumers are sent to a follower in their rack (`replica.selector.class`).
     pub reads_by_rack: bool,
-    /// When an idle connection is closed (`connections.max.idle.ms`); never if negative there.
+    /// Idle time after which a connection is closed (`connections.max.idle.ms`). A negative config value means never.
     pub idle: Duration,
-    /// Whether Metadata makes topics (`auto.create.topics.enable`).
+    /// Whether Metadata requests create missing topics (`auto.create.topics.enable`).
     pub auto_create_topics: bool,
-    /// Partitions in one answer to DescribeTopicPartitions (`max.request.partition.size.limit`).
+    /// Maximum number of partitions in a DescribeTopicPartitions response (`max.request.partition.size.limit`).
     pub described_partitions: usize,
-    /// Fetch sessions of the node (`max.incremental.fetch.session.cache.slots`).
+    /// Maximum number of fetch sessions on the node (`max.incremental.fetch.session.cache.slots`).
     pub fetch_sessions: usize,
-    /// Share sessions of the node (`group.share.max.share.sessions`).
+    /// Maximum number of share sessions on the node (`group.share.max.share.sessions`).
     pub share_sessions: usize,
-    /// Whether there are groups of the consumer protocol (`group.coordinator.rebalance.protocols`).
+    /// Whether the `consumer` group protocol is enabled (`group.coordinator.rebalance.protocols`).
     pub consumer_groups: bool,
 }
 
@@ -148,7 +149,7 @@ impl FixedLimits {
 }
 
 impl Broker {
-    /// That of a core that serves connections.
+    /// Creates the broker state for a core that serves client connections.
     pub fn new(core: Core, config: Arc<BrokerConfig>) -> Rc<Broker> {
         let image = core.image();
         let values = image.broker_values(&config.node.settings);
@@ -178,23 +179,23 @@ impl Broker {
         })
     }
 
-    /// The core's clock, chance, disk and net.
+    /// Returns the core's handle to the clock, randomness, disk and network.
     pub fn io(&self) -> &Io {
         self.core.io()
     }
 
-    /// The newest metadata that every core has applied.
+    /// Returns the newest metadata image that every core has applied.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.core.image()
     }
 
-    /// The static configs under Kafka's names.
+    /// Returns the static broker configs, keyed by their Kafka names.
     pub fn settings(&self) -> &Settings {
         &self.config.node.settings
     }
 
-    /// The most connections of the node: `max.connections`, which may change at any time, or fewer if there are not
-    /// descriptors, memory or cores for so many.
+    /// Returns the node's connection limit: the dynamic config `max.connections`, capped by the available file
+    /// descriptors, memory and cores.
     pub fn max_connections(&self) -> usize {
         let image = self.image();
         let most = image.broker_values(self.settings()).number("max.connections");
@@ -212,17 +213,18 @@ impl Broker {
         )
     }
 
-    /// Where the clients of that listener reach the broker of that id, if it counts as alive.
+    /// Returns the advertised endpoint of broker `id` for `listener`. Returns `None` if there is none or the broker is
+    /// fenced.
     pub fn endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
         Broker::last_endpoint(image, id, listener).filter(|_| !image.is_fenced(id))
     }
 
-    /// Where they did when it last registered.
+    /// Returns the endpoint that broker `id` last registered for `listener`, even if the broker is fenced.
     pub fn last_endpoint<'i>(image: &'i MetadataImage, id: i32, listener: &str) -> Option<&'i Endpoint> {
         image.brokers.get(&id)?.endpoints.iter().find(|endpoint| endpoint.listener == listener)
     }
 
-    /// All brokers that they can reach.
+    /// Returns all unfenced brokers that advertise `listener`, with their endpoints.
     pub fn reachable<'i>(
         image: &'i MetadataImage,
         listener: &str,
@@ -233,24 +235,24 @@ impl Broker {
             .filter_map(move |broker| Some((&**broker, Broker::endpoint(image, broker.id, listener)?)))
     }
 
-    /// This broker's id.
+    /// Returns this broker's node id.
     pub fn node_id(&self) -> i32 {
         self.config.node.node_id
     }
 
-    /// Whether the node has been asked to stop.
+    /// Returns true once shutdown has been requested.
     pub fn is_stopping(&self) -> bool {
         self.config.shared.stopping.load(Ordering::Relaxed)
     }
 }
 
-/// What an idle connection takes, in bytes.
+/// Returns the memory used by an idle connection, in bytes.
 pub fn connection_bytes(has_tls: bool) -> usize {
     if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES }
 }
 
-/// Descriptors for connections, of all that the process has: what its cores, the log and other nodes leave. A broker with too few for
-/// all of them still serves some.
+/// Returns how many of the process's file descriptors remain for client connections after those for the logs, the cores
+/// and inter-node connections. The result has a minimum, so a broker with a very low limit still serves some clients.
 fn connection_descriptors(all: usize, cores: usize, of_nodes: usize) -> usize {
     let others = log_descriptors(all) + OWN_DESCRIPTORS * (1 + cores) + of_nodes;
     all.saturating_sub(others).max(limits::LEAST_CONNECTIONS)

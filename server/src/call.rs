@@ -1,6 +1,7 @@
-//! A request with its client, and its answer with the memory that it takes.
+//! The context of a request being handled, and its encoded response.
 //!
-//! The invariant: what a request or an answer holds of the core's memory is given back with it. It knows no API.
+//! Invariant: requests and responses own their reservations from the core's memory budget and release them on drop. API
+//! semantics are left to the handlers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,45 +25,46 @@ use crate::client::Client;
 use crate::quota::QuotaManager;
 use crate::{figures, limits};
 
-/// What may run beside a request of the same connection.
+/// Which other requests on the same connection may be processed concurrently with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overlap {
-    /// Other Produce requests.
+    /// May run concurrently with other Produce requests.
     Produce,
-    /// Other Fetches.
+    /// May run concurrently with other Fetch requests.
     Fetch,
-    /// Nothing.
+    /// Must not run concurrently with any other request.
     Barrier,
 }
 
-/// Why a request closes its connection.
+/// An error in handling a request that closes the connection.
 #[derive(Debug, thiserror::Error)]
 pub enum HangUp {
-    /// It cannot be read.
+    /// The request cannot be decoded.
     #[error("malformed request: {0}")]
     Malformed(#[from] DecodeError),
-    /// Its arrays have more than so many elements.
-    #[error("a request names more than {0} things; 4 KiB of --memory are needed for each")]
+    /// The request has more array elements in total than the given limit.
+    #[error("the request has more than {0} array elements; the limit is one element per 4 KiB of --memory")]
     NamesTooMany(usize),
-    /// Its API is not served, or not in this version.
-    #[error("{} version {version} is not served", api_key.name())]
+    /// The API or its version is not supported.
+    #[error("{} version {version} is not supported", api_key.name())]
     NotServed {
-        /// The API.
+        /// The API key in the request header.
         api_key: ApiKey,
-        /// The version.
+        /// The API version in the request header.
         version: i16,
     },
-    /// Its answer cannot be said in its version.
-    #[error("the answer cannot be written: {0}")]
+    /// The response cannot be encoded in the request's API version.
+    #[error("cannot encode the response: {0}")]
     Answer(#[from] EncodeError),
-    /// Its client is not known, or not any more.
+    /// The client has not authenticated, or its session is no longer valid.
     #[error("{0}")]
     Unauthenticated(&'static str),
-    /// No answer reaches its client, which has waited for memory.
-    #[error("its client is gone")]
+    /// The client disconnected while the request was waiting for memory.
+    #[error("the client disconnected")]
     Gone,
-    /// See [`engine::node::Core::is_left_behind`].
-    #[error("this broker's metadata are old, and it gets no newer ones: its clients are to ask another")]
+    /// This broker's metadata is stale and is not being updated. See [`engine::node::Core::is_left_behind`].
+    #[error("this broker's metadata is stale and is not being updated; closing the connection so that the client \
+         tries another broker")]
     LeftBehind,
     /// The node is stopping.
     #[error("the node is stopping")]
@@ -70,7 +72,7 @@ pub enum HangUp {
 }
 
 impl HangUp {
-    /// Counts it by its reason.
+    /// Increments the rejected-request counter that matches this error, if there is one.
     pub fn count(&self, refusals: &RequestRefusals) {
         match self {
             HangUp::Unauthenticated(_) | HangUp::Gone => {}
@@ -88,45 +90,46 @@ impl From<Stopping> for HangUp {
     }
 }
 
-/// A request: its header, and its body still in the frame.
+/// A request being handled: its decoded header, its still encoded body, its client, and its quota and memory
+/// accounting.
 pub struct Call {
-    /// The API.
+    /// The API being called.
     pub api: Api,
-    /// Its key.
+    /// The API key from the request header.
     pub api_key: ApiKey,
-    /// The version of request and response.
+    /// The API version of the request and its response.
     pub version: i16,
-    /// The client that asks.
+    /// The client that sent the request.
     pub client: Rc<Client>,
-    /// What keeps account of its use.
+    /// The quota manager that the request is charged to.
     pub quotas: Rc<QuotaManager>,
     /// See [`crate::security::changes::catch_up`].
     pub has_stale_acls: Cell<bool>,
-    /// How long the client shall be silent for what it used.
+    /// The throttle time that the request has incurred so far.
     throttle: Cell<Duration>,
-    /// The time that this core has spent on the request.
+    /// Processing time that has not yet been charged to the request quota.
     spent: Cell<Duration>,
-    /// Since when it has been at it, if it is.
+    /// Start of the current stretch of processing; `None` while the request is not being timed.
     at_it_since: Cell<Option<Instant>>,
-    /// When its header was read.
+    /// When the request header was decoded.
     began: Instant,
     correlation_id: i32,
     frame: Bytes,
     client_id: Bytes,
     body: usize,
-    /// So many elements its arrays may have.
+    /// Maximum total number of array elements allowed in the request.
     most_elements: usize,
     /// Memory reserved for the frame.
     held: RefCell<Reservation>,
-    /// Memory reserved for what it is unpacked into, and for its answer, if it names very much.
+    /// For a large request, the memory reserved for its decoded form and its response.
     pub unpacked: RefCell<Vec<Reservation>>,
 }
 
 impl Call {
-    /// Reads the header of the request in `frame`, whose memory is `held`.
+    /// Decodes the request header in `frame` and takes over the frame's memory reservation.
     ///
     /// # Errors
-    /// If it cannot be read or is not served.
+    /// If the header is malformed, or the API or version is not supported on the client's listener.
     pub fn open(
         frame: Bytes,
         held: Reservation,
@@ -166,12 +169,13 @@ impl Call {
         })
     }
 
-    /// The name of the listener that it has come by: its client is told where other brokers have that one.
+    /// Returns the name of the listener that received the request. Responses advertise the broker endpoints of this
+    /// listener.
     pub fn listener(&self) -> &str {
         self.client.listener.config.name()
     }
 
-    /// What may run beside it.
+    /// Returns which requests on the same connection may run concurrently with this one.
     pub fn overlap(&self) -> Overlap {
         match self.api_key {
             ApiKey::Produce => Overlap::Produce,
@@ -180,15 +184,15 @@ impl Call {
         }
     }
 
-    /// What the client calls itself; empty if nothing.
+    /// Returns the client id from the request header, or an empty string if it is null.
     pub fn client_id(&self) -> &str {
-        std::str::from_utf8(&self.client_id).expect("the header was decoded from it")
+        std::str::from_utf8(&self.client_id).expect("the client id was validated as UTF-8 when the header was decoded")
     }
 
-    /// Reads the body. Bytes after it are ignored, as Kafka does.
+    /// Decodes the request body. Trailing bytes are ignored, as in Kafka.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the body is malformed or has too many array elements.
     pub fn decode<'a, R: Request<'a>>(&'a self) -> Result<R, HangUp> {
         let mut decoder = Decoder::with_elements(self.body(), self.most_elements);
         R::decode(&mut decoder, self.version).map_err(|error| match error {
@@ -199,7 +203,8 @@ impl Call {
         })
     }
 
-    /// Whether it names so many things that it takes far more memory than its size once it is read.
+    /// Returns true if the request has so many array elements that its decoded form is far larger than its frame. Only
+    /// checks Produce, Fetch, ShareFetch, JoinGroup and SyncGroup.
     pub fn names_many(&self) -> bool {
         fn reads<'a, R: Request<'a>>(call: &'a Call) -> bool {
             let mut decoder = Decoder::with_elements(call.body(), limits::THINGS_NAMED);
@@ -216,31 +221,31 @@ impl Call {
             }
     }
 
-    /// The request without its header.
+    /// Returns the encoded request without its header.
     pub fn body(&self) -> &[u8] {
         &self.frame[self.body..]
     }
 
-    /// The part of the frame that `slice` borrows, shared without a copy.
+    /// Converts `slice`, which borrows from the request frame, to `Bytes` without copying.
     ///
     /// # Panics
-    /// If it does not borrow from the frame.
+    /// If `slice` is not part of the frame.
     pub fn share(&self, slice: &[u8]) -> Bytes {
         if slice.is_empty() { Bytes::new() } else { self.frame.slice_ref(slice) }
     }
 
-    /// Writes the answer.
+    /// Encodes `response` in the request's API version.
     ///
     /// # Errors
-    /// If the response holds what its version cannot say.
+    /// If the response has a value that this version cannot represent.
     pub fn answer<'r>(&self, response: &impl Message<'r>) -> Result<Answer, HangUp> {
         self.answer_in(response, self.version)
     }
 
-    /// Writes the answer with a body of another version.
+    /// Encodes `response` in the given API version instead of the request's.
     ///
     /// # Errors
-    /// If the response holds what that version cannot say.
+    /// If the response has a value that `version` cannot represent.
     pub fn answer_in<'r>(&self, response: &impl Message<'r>, version: i16) -> Result<Answer, HangUp> {
         let throttle = self.count_time();
         let mut encoder = Encoder::frame();
@@ -255,15 +260,16 @@ impl Call {
         Ok(Answer { chunks, memory, held: None, meanwhile: None, close: false, throttle, has_own_memory: false })
     }
 
-    /// Counts the answer that the client is going to get.
+    /// Records the response's size and the request's latency in the metrics, unless nothing is sent.
     pub fn count(&self, answer: &Answer) {
         if !answer.chunks.is_empty() {
             figures::answer(&self.quotas, self.api_key, self.began, answer.bytes());
         }
     }
 
-    /// Until when it may wait for news of so many partitions, which interest it until `deadline`. Without memory to wait
-    /// with it is to ask again soon: `Err`.
+    /// Returns the time until which the request may wait for new records on `partitions` partitions. The result is
+    /// `Ok(deadline)` if purgatory memory could be reserved. Otherwise it is `Err` with a near deadline, so that the
+    /// client retries soon.
     pub fn patience(&self, accounts: &Accounts, partitions: usize, deadline: Instant) -> Result<Instant, Instant> {
         match self.may_wait(accounts, partitions) {
             true => Ok(deadline),
@@ -271,8 +277,9 @@ impl Call {
         }
     }
 
-    /// Whether there is memory to wait with for news of so many partitions, or for others. Then its frame holds no
-    /// memory of requests any more: those that wait must not hold up what they wait for.
+    /// Tries to reserve purgatory memory for a request that will wait on `partitions` partitions or on other clients.
+    /// On success, releases its request memory, so that waiting requests cannot block the requests they are waiting
+    /// for.
     pub fn may_wait(&self, accounts: &Accounts, partitions: usize) -> bool {
         if self.held.borrow().class() == Memory::Waiters {
             return true;
@@ -287,22 +294,22 @@ impl Call {
         may
     }
 
-    /// Bytes of the request, its length before it included.
+    /// Returns the size of the request in bytes, including the length prefix.
     pub fn size(&self) -> usize {
         self.frame.len() + PREFIX_BYTES
     }
 
-    /// The client shall be silent for at least this long after the answer.
+    /// Raises the request's throttle time to at least `time`.
     pub fn throttle(&self, time: Duration) {
         self.throttle.set(self.throttle.get().max(time));
     }
 
-    /// How long the client shall be silent, as far as is known.
+    /// Returns the throttle time that the request has incurred so far.
     pub fn throttled(&self) -> Duration {
         self.throttle.get()
     }
 
-    /// Counts the time that was spent on the request; gives how long the client shall be silent in all.
+    /// Charges the processing time to the client's request quota and returns the resulting overall throttle time.
     fn count_time(&self) -> Duration {
         let quotas = &self.quotas;
         if quotas.are_set() {
@@ -314,7 +321,7 @@ impl Call {
         self.throttle.get()
     }
 
-    /// Does `work` on the request, and notes how long that took.
+    /// Runs `work` and, if any quotas are set, adds its duration to the request's processing time.
     pub fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
         if !self.quotas.are_set() {
             return work();
@@ -328,21 +335,22 @@ impl Call {
     }
 }
 
-/// An answer's bytes.
+/// An encoded response, with the memory reserved for it.
 pub struct Answer {
-    /// What to write; empty if the client wants no answer.
+    /// The buffers to send; empty if the client expects no response.
     pub chunks: Vec<Bytes>,
-    /// The bytes that they take: several may be the same.
+    /// Memory used by `chunks`, in bytes. May be less than their total length, because a buffer can appear more than
+    /// once.
     pub memory: usize,
-    /// Memory reserved for it.
+    /// Memory reserved for the response.
     pub held: Option<Reservation>,
-    /// What stands for the rest of it until there is memory for all.
+    /// A temporary reservation that covers the remainder of the response until its full size can be reserved.
     pub meanwhile: Option<Reservation>,
-    /// Whether the connection is closed after it.
+    /// Whether to close the connection after sending the response.
     pub close: bool,
-    /// How long the connection is not read from after it.
+    /// How long to stop reading from the connection after this response.
     pub throttle: Duration,
-    /// Whether its chunks share no buffer with anything that goes on without them.
+    /// True if `chunks` share no buffer with anything else, and so pin no extra memory.
     pub has_own_memory: bool,
 }
 
@@ -350,7 +358,7 @@ fn place(chunk: &Bytes) -> (usize, usize) {
     (chunk.as_ptr().addr(), chunk.len())
 }
 
-/// The bytes of the chunks, those that are there several times counted once.
+/// Returns the total length of `chunks`, counting a repeated buffer once.
 fn distinct_bytes(chunks: &[Bytes]) -> usize {
     match chunks {
         [one] => one.len(),
@@ -358,9 +366,9 @@ fn distinct_bytes(chunks: &[Bytes]) -> usize {
     }
 }
 
-/// Copies each of the chunks, those that are there several times once; gives the bytes copied.
+/// Replaces each chunk with a private copy, copying a repeated buffer only once. Returns the number of bytes copied.
 pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
-    // The old ones live until all are copied, so that no copy has the place of one.
+    // Keep the originals alive until the end, so that no copy reuses the address of an original.
     let mut copies: BTreeMap<(usize, usize), (Bytes, Bytes)> = BTreeMap::new();
     for chunk in chunks {
         let copied = copies.entry(place(chunk)).or_insert_with(|| (chunk.clone(), Bytes::copy_from_slice(chunk)));
@@ -370,7 +378,7 @@ pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
 }
 
 impl Answer {
-    /// No answer, and the connection goes on.
+    /// Returns a response that sends nothing and keeps the connection open.
     pub fn nothing() -> Answer {
         Answer {
             chunks: Vec::new(),
@@ -383,12 +391,12 @@ impl Answer {
         }
     }
 
-    /// No answer, and the connection is closed.
+    /// Returns a response that sends nothing and closes the connection.
     pub fn hang_up() -> Answer {
         Answer { close: true, ..Answer::nothing() }
     }
 
-    /// Gives it memory of its own, so that it keeps nobody else's; gives the bytes copied.
+    /// Copies the chunks so that the response no longer pins shared buffers. Returns the number of bytes copied.
     pub fn copy_out(&mut self) -> usize {
         if std::mem::replace(&mut self.has_own_memory, true) {
             return 0;
@@ -396,23 +404,24 @@ impl Answer {
         copy_out(&mut self.chunks)
     }
 
-    /// Whether it has memory of that class.
+    /// Returns true if the response holds a reservation of the memory class `class`.
     pub fn holds(&self, class: Memory) -> bool {
         self.held.iter().chain(&self.meanwhile).any(|held| held.holds(class))
     }
 
-    /// Bytes to write.
+    /// Returns the number of bytes to send.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum()
     }
 }
 
-/// The class of an answer of that size.
+/// Returns the memory class for a response of `bytes` bytes.
 pub fn memory_of(bytes: usize) -> Memory {
     if bytes <= limits::SMALL_ANSWER { Memory::AnswersSmall } else { Memory::Answers }
 }
 
-/// The answer with memory for all of it, or as it was if there is none.
+/// Tries to reserve memory for the whole response without waiting. Returns the response in `Err` if there is not
+/// enough.
 pub fn reserve_now(accounts: &Accounts, mut answer: Answer) -> Result<Answer, Answer> {
     let bytes = answer.memory;
     let class = memory_of(bytes);

@@ -1,4 +1,4 @@
-//! The client at the other end of a connection, and whether it still listens.
+//! The identity and connection state of a client.
 
 use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, SocketAddr};
@@ -17,46 +17,47 @@ use crate::security::listener::Listener;
 use crate::security::principal::{ANONYMOUS, principal_of, user_of};
 use crate::security::sasl::Identity;
 
-/// Whether anybody waits for answers.
+/// Whether a client can still send requests and receive responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Presence {
-    /// The client asks and listens.
+    /// The client can send requests and receive responses.
     Here,
-    /// The client asks nothing more: what waits for news may give up. Answers still reach it.
+    /// The client will send no more requests but can still receive responses. Requests waiting for new records may
+    /// return early.
     Leaving,
-    /// No answer reaches it.
+    /// The client can no longer receive responses.
     Gone,
 }
 
-/// Who is at the other end of a connection.
+/// The client at the other end of a connection.
 pub struct Client {
-    /// Its principal, `User:name`, once it is known.
+    /// The client's principal, `User:name`, set on authentication.
     principal: OnceCell<Rc<str>>,
     is_by_token: Cell<bool>,
-    /// When it has to have authenticated again.
+    /// When the SASL session expires unless the client re-authenticates; `None` if it never expires.
     pub session_end: Cell<Option<Instant>>,
-    /// The address that it comes from.
+    /// The client's IP address, in canonical form.
     pub address: IpAddr,
-    /// That address as ACLs write it.
+    /// The client's IP address as a string, for matching ACL hosts.
     pub host: String,
-    /// The other end of its connection.
+    /// The remote socket address of the connection.
     pub peer: SocketAddr,
-    /// That by which it has come.
+    /// The listener that accepted the connection.
     pub listener: Arc<Listener>,
-    /// The connection's number among those of the core; no two at any time have the same.
+    /// Identifies the connection within its core. Ids are never reused.
     pub number: u64,
-    /// A checksum of the partitions and offsets with which it was last sent to followers.
+    /// Checksum of the partitions and offsets for which the client was last redirected to a preferred read replica.
     pub sent_away: Cell<u32>,
-    /// Whether it was ever given records.
+    /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
-    /// Since when a request of it waits for the memory of large answers, if one does.
+    /// When one of the client's requests started waiting for large-response memory; `None` if none is waiting.
     pub starves_since: Cell<Option<Instant>>,
     presence: Cell<Presence>,
     changed: Bell,
 }
 
 impl Client {
-    /// Someone who is not known yet, by a connection.
+    /// Creates the unauthenticated client of a new connection.
     pub fn new(peer: SocketAddr, listener: Arc<Listener>, number: u64) -> Client {
         let address = peer.ip().to_canonical();
         Client {
@@ -76,63 +77,64 @@ impl Client {
         }
     }
 
-    /// It has shown who it is, for the first time or again.
+    /// Records the client's identity after authentication or re-authentication. The user must not change.
     pub fn know(&self, identity: Identity) {
         self.principal.get_or_init(|| principal_of(&identity.user).into());
-        assert_eq!(self.user(), identity.user, "a connection has one user");
+        assert_eq!(self.user(), identity.user, "a connection's user never changes");
         self.is_by_token.set(identity.is_by_token);
     }
 
-    /// Its name, once it is known.
+    /// Returns the user name, or `None` before authentication.
     pub fn known_user(&self) -> Option<&str> {
         self.principal.get().map(|principal| user_of(principal))
     }
 
-    /// Its name, or until it is known that of nobody.
+    /// Returns the user name, or `ANONYMOUS` before authentication.
     pub fn user(&self) -> &str {
         self.known_user().unwrap_or(ANONYMOUS)
     }
 
-    /// Whether it has shown a delegation token.
+    /// Returns true if the client authenticated with a delegation token.
     pub fn is_by_token(&self) -> bool {
         self.is_by_token.get()
     }
 
-    /// Until when a request may wait for records from `now` on: as long as it asks for, and no longer than the session lasts.
+    /// Returns the deadline for a request that waits for records: `max_wait_ms` after `now`, or the end of the SASL
+    /// session if that is earlier.
     pub fn waits_until(&self, now: Instant, max_wait_ms: i32) -> Instant {
         let wanted = now + Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0));
         self.session_end.get().map_or(wanted, |end| end.min(wanted))
     }
 
-    /// `User:name`.
+    /// Returns the client's principal, `User:name`.
     ///
     /// # Panics
-    /// If it is not known: then nobody may ask what it may do.
+    /// If the client has not authenticated. Authorization must never run before authentication.
     pub fn principal(&self) -> &Rc<str> {
-        self.principal.get().expect("no handler has a request of who is not known")
+        self.principal.get().expect("handlers only receive requests from authenticated clients")
     }
 
-    /// The client as ACLs know it.
+    /// Returns the principal and host to match against ACLs.
     pub fn subject(&self) -> Subject<'_> {
         Subject { principal: self.principal(), host: &self.host }
     }
 
-    /// The client as the audit knows it.
+    /// Returns the client's description for the audit log.
     pub fn who(&self) -> Who<'_> {
         Who { principal: self.principal.get().map(Rc::as_ref), peer: self.peer, listener: self.listener.config.name() }
     }
 
-    /// What it takes this node for.
+    /// Returns whether the client connected to a broker listener or a controller listener.
     pub fn endpoint_type(&self) -> EndpointType {
         self.listener.config.endpoint_type
     }
 
-    /// Whether it still listens.
+    /// Returns the state of the client's connection.
     pub fn presence(&self) -> Presence {
         self.presence.get()
     }
 
-    /// It goes; no client comes back.
+    /// Advances the connection state and wakes waiting tasks. A change to an earlier state is ignored.
     pub fn go(&self, presence: Presence) {
         if presence > self.presence.get() {
             self.presence.set(presence);
@@ -140,12 +142,12 @@ impl Client {
         }
     }
 
-    /// Whether it asks nothing more.
+    /// Returns true if the client will send no more requests.
     pub fn has_left(&self) -> bool {
         self.presence.get() >= Presence::Leaving
     }
 
-    /// What comes of `wait`, which is given up when the client asks nothing more: then `None`.
+    /// Awaits `wait`, or cancels it and returns `None` once the client starts closing the connection.
     pub async fn unless_it_leaves<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
         let left = async {
             self.left().await;
@@ -154,12 +156,12 @@ impl Client {
         future::or(left, async { Some(wait.await) }).await
     }
 
-    /// Completes when it asks nothing more.
+    /// Waits until the client will send no more requests.
     pub async fn left(&self) {
         self.changed.until(|| self.has_left().then_some(())).await;
     }
 
-    /// Completes when no answer reaches it.
+    /// Waits until the client can no longer receive responses.
     pub async fn gone(&self) {
         self.changed.until(|| (self.presence.get() == Presence::Gone).then_some(())).await;
     }

@@ -1,7 +1,7 @@
-//! What the command line and the configuration file say, and what follows from them.
+//! Parses the command line and the configuration file into [`Settings`].
 //!
-//! The invariant: [`Settings`] are complete and consistent, or there is a sentence that says what to change.
-//! A flag wins over the file, `--set` over the file's settings under Kafka's names. It opens nothing but the
+//! Invariant: the result is either complete and consistent, or an error message that says what to change. Flags
+//! override the file, and `--set` overrides the file's Kafka broker configs. This module opens no file except the
 //! configuration file.
 
 mod cluster;
@@ -24,160 +24,176 @@ use crate::security::listener::ListenerConfig;
 use crate::security::node::SecurityConfig;
 use crate::security::stores::read_file;
 
-/// The flags of a broker. Each but `--config`, `--set` and `--accept-loss` may stand in the file under the same name,
-/// without the dashes.
+/// The broker's flags. All except `--config`, `--set` and `--accept-loss` can also be set in the configuration file,
+/// under the same name without the leading dashes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Serve {
-    /// Directory for all data; made if absent. For several disks one on each: may be repeated [default: ./corelog-data]
+    /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
+    /// ./corelog-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Vec<PathBuf>,
-    /// A data directory to empty: what is there moves to the others, and the next start can do without it
+    /// Data directory to decommission. Its contents move to the other data directories, after which the node can be
+    /// started without it
     #[arg(long, value_name = "DIR")]
     retire_dir: Vec<PathBuf>,
-    /// Address to listen on, under the name PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL or one of listener.security.protocol.map; may be
-    /// repeated [default: PLAINTEXT://127.0.0.1:9092]
+    /// Address to listen on for clients. NAME is PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL or a name from
+    /// listener.security.protocol.map. May be repeated [default: PLAINTEXT://127.0.0.1:9092]
     #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
     listen: Vec<String>,
-    /// Address that the clients of a listener are told to connect to; may be repeated [default: that of --listen]
+    /// Address to advertise to a listener's clients, like Kafka's advertised.listeners. May be repeated [default: the
+    /// --listen address]
     #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
     advertise: Vec<String>,
-    /// This broker's id [default: 1]
+    /// Node id, unique within the cluster [default: 1]
     #[arg(long, value_name = "N")]
     node_id: Option<i32>,
-    /// The nodes that found a cluster and keep its metadata, the same on all, such as 1@a:9093,2@b:9093,3@c:9093. A node that is not
-    /// among them joins as a broker [default: none, this broker is alone]
+    /// Initial controller quorum, such as 1@a:9093,2@b:9093,3@c:9093. Use the same list on every node. A node that is
+    /// not listed joins as a broker [default: none, run as a single node]
     #[arg(long, value_name = "ID@HOST:PORT,...")]
     controllers: Option<String>,
-    /// Address to listen on for other nodes [default: this node's in --controllers]
+    /// Address to listen on for connections from other nodes [default: this node's address in --controllers]
     #[arg(long, value_name = "HOST:PORT")]
     cluster_listen: Option<String>,
-    /// Address that other nodes are told to connect to [default: this node's in --controllers, or that of --cluster-listen]
+    /// Address to advertise to other nodes [default: this node's address in --controllers, otherwise the
+    /// --cluster-listen address]
     #[arg(long, value_name = "HOST:PORT")]
     cluster_advertise: Option<String>,
-    /// Address to listen on for admin clients with bootstrap.controllers, as the listener CONTROLLER. They are told its host, or that of --cluster-advertise if it
-    /// stands for all [default: none]
+    /// Address of the CONTROLLER listener, for admin clients that use bootstrap.controllers. If HOST is a wildcard such
+    /// as 0.0.0.0, the host of --cluster-advertise is advertised instead [default: none]
     #[arg(long, value_name = "[PROTOCOL://]HOST:PORT")]
     controller_listen: Option<String>,
-    /// What this node is: broker, controller, or broker,controller [default: a broker, and a controller if it is in --controllers]
+    /// Roles of this node: broker, controller, or broker,controller [default: broker, plus controller if the node is
+    /// listed in --controllers]
     #[arg(long, value_name = "LIST")]
     roles: Option<String>,
-    /// Where this broker stands: the replicas of a partition are placed in different racks
+    /// Rack of this broker. The replicas of a partition are spread across racks
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// Processors to run on, one shard on each, such as 0-3,6 [default: all that this process may use]
+    /// CPUs to run on, such as 0-3,6. Each runs one thread that owns a share of the partitions [default: all CPUs
+    /// available to the process]
     #[arg(long, value_name = "LIST")]
     cores: Option<String>,
-    /// Processor for the metadata [default: with four or more cores the last one, else it shares one]
+    /// CPU for the cluster metadata thread [default: the last CPU if there are four or more, otherwise a CPU shared
+    /// with partitions]
     #[arg(long, value_name = "LIST")]
     metadata_cores: Option<String>,
-    /// Memory to use, such as 8GiB [default: 1GiB for each core, at most half of what there is]
+    /// Total memory to use, such as 8GiB [default: 1GiB per core, at most half of the available memory]
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
-    /// Journal on disk for all cores together, such as 2GiB [default: 256MiB for each core]
+    /// Total size of the on-disk write-ahead journal across all cores, such as 2GiB [default: 256MiB per core]
     #[arg(long, value_name = "SIZE")]
     journal: Option<String>,
-    /// Disk to use, such as 800GiB, or 90% of its filesystem: the oldest records go before it is reached, in a
-    /// cluster also from the other replicas [default: all]
+    /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). The oldest records are deleted to
+    /// stay below it; in a cluster they are also deleted from the other replicas [default: no limit]
     #[arg(long, value_name = "SIZE|PERCENT%")]
     max_disk: Option<String>,
-    /// Batches of at least this size, such as 64KiB, are written to their segment alone and not to the journal as well;
-    /// off: none are [default: off]
+    /// Write record batches of at least this size, such as 64KiB, directly to their log segment, bypassing the
+    /// write-ahead journal [default: off]
     #[arg(long, value_name = "SIZE|off")]
     journal_bypass: Option<String>,
-    /// Microseconds that a core looks for work before it sleeps: lower latency for more processor time [default: 0]
+    /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
     #[arg(long, value_name = "N")]
     spin_us: Option<u64>,
-    /// Serve figures as Prometheus' text on /metrics, and /ready and /live; off: do not [default: 127.0.0.1:9644, if free]
+    /// HTTP address for Prometheus metrics (/metrics) and health probes (/ready, /live), or off to disable them
+    /// [default: 127.0.0.1:9644, if the port is free]
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
-    /// File with flags and with settings under Kafka's names, as TOML; or Kafka's own, if its name ends in .properties
+    /// Configuration file: TOML with flags and Kafka broker configs, or a Kafka server.properties file if the name ends
+    /// in .properties
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// A broker setting under Kafka's name, such as num.partitions=8; may be repeated
+    /// Set a Kafka broker config, such as num.partitions=8. May be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// This node's key and certificates, as PEM; read again when it changes. With the name corelog-node it serves between nodes too
+    /// PEM file with this node's private key and certificate chain, reloaded when it changes. A certificate that
+    /// includes the name corelog-node also secures connections between nodes
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// Who signs the certificates of clients and nodes, as PEM. Clients of an SSL listener then have to show one
+    /// PEM file with the CA certificates used to verify clients and nodes. When set, SSL listeners require a client
+    /// certificate by default
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// A secret of 32 bytes or more, the same on all nodes, by which they know each other instead of by certificates
+    /// File with a shared secret of at least 32 bytes, identical on all nodes. Nodes then authenticate each other with
+    /// the secret instead of certificates
     #[arg(long, value_name = "FILE")]
     cluster_secret: Option<PathBuf>,
-    /// The first users of SCRAM, as lines of NAME=PASSWORD; they are taken if the cluster has none
+    /// File with the initial SCRAM users, one NAME=PASSWORD per line. Used only if the cluster has no SCRAM users
     #[arg(long, value_name = "FILE")]
     scram_users: Option<PathBuf>,
-    /// A token, or USER:PASSWORD, without which --metrics shows nothing; it is under TLS then, if there is a --tls-cert
+    /// File with a bearer token or USER:PASSWORD that is required to read metrics. If --tls-cert is also set, metrics
+    /// are served over TLS
     #[arg(long, value_name = "FILE")]
     metrics_auth: Option<PathBuf>,
-    /// Where failed authentications, denials and changes are written, as lines of JSON; -: standard output [default: there, if clients
-    /// authenticate or there are ACLs]
+    /// File for the audit log (JSON lines) of failed authentications, denied requests and administrative changes; -
+    /// means standard output [default: standard output if client authentication or ACLs are enabled]
     #[arg(long, value_name = "FILE|-|off")]
     audit_log: Option<PathBuf>,
-    /// Listen beyond this machine without encryption and authentication
+    /// Allow listening on non-loopback addresses without encryption and authentication
     #[arg(long)]
     insecure: bool,
-    /// Take writes again on partitions whose last acknowledged records the disk has destroyed; in a cluster also: join with a blank
-    /// disk although the old one was the last to have all records of a partition
+    /// Accept data loss: resume writes to partitions whose latest acknowledged records were lost to disk corruption. In
+    /// a cluster, also let this node rejoin with an empty disk even if its old disk held the last complete replica of a
+    /// partition
     #[arg(long)]
     accept_loss: bool,
-    /// Whether a node of a cluster waits for its own names to be known.
+    /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
     #[arg(skip)]
     waits_for_names: bool,
-    /// See [`SecurityConfig::wants_secure_nodes`].
+    /// Whether `server.properties` configures a secure protocol between nodes. See
+    /// [`SecurityConfig::wants_secure_nodes`].
     #[arg(skip)]
     wants_secure_nodes: bool,
 }
 
-/// Everything that a broker is told at its start.
+/// The broker's validated startup settings, merged from the flags and the configuration file.
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
 pub struct Settings {
-    /// The directories for all data, at least one.
+    /// The data directories; never empty.
     pub data_dirs: Vec<PathBuf>,
-    /// So many of them, the last ones, are to be emptied.
+    /// Number of directories at the end of `data_dirs` that are being decommissioned (`--retire-dir`).
     pub retired_dirs: usize,
-    /// Those of clients, a broker's first.
+    /// The client listeners: broker listeners first, then the controller listener if there is one.
     pub listeners: Vec<ListenerConfig>,
-    /// What else flags say of security.
+    /// The security flags that are not specific to a listener.
     pub security: SecurityConfig,
-    /// Where the audit goes, if that is said.
+    /// Destination of the audit log (`--audit-log`); `None` for the default.
     pub audit_log: Option<PathBuf>,
-    /// This broker's id.
+    /// This node's id.
     pub node_id: i32,
-    /// `None` for a broker that is alone.
+    /// The cluster configuration; `None` in single-node mode.
     pub cluster: Option<ClusterConfig>,
-    /// Whether it holds partitions; if not, it is a controller only.
+    /// Whether the node has the broker role and hosts partitions. False for a dedicated controller.
     pub is_broker: bool,
-    /// Processors for the shards, if named.
+    /// CPUs for the shards (`--cores`); `None` for the default.
     pub cores: Option<Vec<usize>>,
-    /// Processors for the metadata, if named.
+    /// CPUs for the metadata thread (`--metadata-cores`); `None` for the default.
     pub metadata_cores: Option<Vec<usize>>,
-    /// Memory in bytes, if named.
+    /// Memory limit in bytes (`--memory`); `None` for the default.
     pub memory_bytes: Option<u64>,
-    /// The journals of all cores together, in bytes, if given.
+    /// Total journal size across all cores in bytes (`--journal`); `None` for the default.
     pub journal_bytes: Option<u64>,
-    /// How much of the disk may be taken, if that is bounded.
+    /// Disk usage limit (`--max-disk`); `None` for no limit.
     pub max_disk: Option<MaxDisk>,
-    /// Batches of at least so many bytes are written straight to their segment; `None` for never.
+    /// Minimum size in bytes of a batch that bypasses the journal and goes directly to its segment; `None` disables the
+    /// bypass.
     pub past_journal_bytes: Option<usize>,
-    /// How long a core looks for work before it sleeps.
+    /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
-    /// Where to serve metrics; `None` for nowhere.
+    /// Address of the metrics endpoint; `None` if it is disabled.
     pub metrics: Option<MetricsAddress>,
-    /// Whether partitions that lost records to the disk take writes again.
+    /// Whether partitions that lost acknowledged records to disk corruption accept writes again (`--accept-loss`).
     pub accept_loss: bool,
-    /// Broker settings under Kafka's names.
+    /// The broker configs, keyed by their Kafka names.
     pub broker_configs: BTreeMap<String, String>,
 }
 
-/// Where metrics are served.
+/// The address of the metrics endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MetricsAddress {
-    /// The address; port 0 takes a free one.
+    /// The address to bind; port 0 picks a free port.
     pub address: SocketAddr,
-    /// Whether nobody has named it, so that the broker does without if it is taken.
+    /// True if `--metrics` was not given. The broker then runs without metrics if the port is in use.
     pub is_default: bool,
 }
 
@@ -185,11 +201,11 @@ const DEFAULT_METRICS: &str = "127.0.0.1:9644";
 const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 
-/// Between two look-ups of a name to listen on.
+/// Delay between attempts to resolve a listen address.
 const NAME_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Settings {
-    /// The static level of this broker's configs: the settings, and what flags stand for under Kafka's names.
+    /// Returns the static broker configs, including the Kafka equivalents of flags, such as `listeners` and `log.dirs`.
     pub fn static_configs(&self) -> BTreeMap<String, String> {
         let list = |address: fn(&ListenerConfig) -> String| {
             self.listeners.iter().map(|it| format!("{}://{}", it.name(), address(it))).collect::<Vec<_>>().join(",")
@@ -209,15 +225,15 @@ impl Settings {
     }
 }
 
-/// Directories as Kafka lists them.
+/// Formats directories as a comma-separated list, like Kafka's `log.dirs`.
 pub fn shown(dirs: &[PathBuf]) -> String {
     dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Those that are given, or the default, and behind them those to be emptied.
+/// Returns the given data directories (or the default) followed by the retired ones. Rejects duplicates.
 fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<PathBuf>, String> {
     if given.is_empty() && !retired.is_empty() {
-        return Err("--retire-dir needs a --data-dir: where what it holds is to go.".to_owned());
+        return Err("--retire-dir needs a --data-dir to move the data to.".to_owned());
     }
     if given.is_empty() {
         given.push(DEFAULT_DATA_DIR.into());
@@ -225,17 +241,17 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
     given.append(&mut retired);
     for (index, dir) in given.iter().enumerate() {
         if given[..index].contains(dir) {
-            return Err(format!("The data directory {} is given twice; give each disk one of its own.", dir.display()));
+            return Err(format!("The data directory {} is given twice; list one directory per disk.", dir.display()));
         }
     }
     Ok(given)
 }
 
 impl Serve {
-    /// What the flags say, after the file that they name has been read.
+    /// Reads the configuration file, if any, and merges it with the flags.
     ///
     /// # Errors
-    /// A sentence that says what is wrong and what would be right.
+    /// A message that describes the problem and how to fix it.
     pub fn read(self) -> Result<Settings, String> {
         let file = self
             .config
@@ -246,10 +262,10 @@ impl Serve {
         Serve { waits_for_names: true, ..self }.settings(file.as_deref())
     }
 
-    /// What the flags say over what `file` says.
+    /// Builds the settings from the flags and the configuration file contents in `file`. Flags take precedence.
     ///
     /// # Errors
-    /// A sentence that says what is wrong and what would be right.
+    /// A message that describes the problem and how to fix it.
     pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
         let mut broker_configs = self.take_configs(file.unwrap_or_default())?;
         if self.listen.is_empty() {
@@ -264,7 +280,8 @@ impl Serve {
             && !listeners.iter().any(|it| it.protocol.has_tls())
         {
             return Err(
-                "--tls-cert or --tls-ca is given, and no listener has TLS; write --listen SSL://HOST:PORT or SASL_SSL://HOST:PORT."
+                "--tls-cert or --tls-ca is set, but no listener uses TLS; use --listen SSL://HOST:PORT or \
+                 SASL_SSL://HOST:PORT."
                     .to_owned(),
             );
         }
@@ -281,7 +298,7 @@ impl Serve {
         let is_of_metrics =
             |address: &SocketAddr| address.port() != 0 && metrics.is_some_and(|metrics| metrics.address == *address);
         if let Some(address) = listeners.iter().map(|it| it.address).find(is_of_metrics) {
-            return Err(format!("--metrics and --listen are both {address}; give the metrics another port."));
+            return Err(format!("--metrics and --listen both use {address}; choose another port for --metrics."));
         }
         let cores = |flag: &str, text: &Option<String>| {
             text.as_deref().map(|text| parse_cores(text).map_err(|why| format!("--{flag}: {why}."))).transpose()
@@ -317,7 +334,8 @@ impl Serve {
         })
     }
 
-    /// The settings under Kafka's names, of the file and of flags. What has a flag of its own goes into that.
+    /// Collects the Kafka broker configs from the file and the flags. Entries that correspond to a flag are moved into
+    /// `self`.
     fn take_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
         let is_kafkas =
             self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties");
@@ -334,11 +352,12 @@ impl Serve {
         }
         for setting in &self.set {
             let (key, value) = setting.split_once('=').ok_or_else(|| {
-                format!("--set {setting} has no value; write --set KEY=VALUE, for example --set num.partitions=8.")
+                format!("--set {setting} has no value; use --set KEY=VALUE, for example --set num.partitions=8.")
             })?;
             if is_secret(key.trim()) && !value.contains(FROM_ENVIRONMENT) {
                 return Err(format!(
-                    "{key} is a secret, and all on this machine can read a command line; put it into the file of --config, or write '{key}=${{env:NAME}}'."
+                    "{key} is a secret, and command lines are visible to all users of this machine; put it \
+                     in the --config file, or use '{key}=${{env:NAME}}'."
                 ));
             }
             configs.insert(key.trim().to_owned(), value.trim().to_owned());
@@ -350,20 +369,21 @@ impl Serve {
         Ok(configs)
     }
 
-    /// A container's name may be known only once its process runs.
-    #[expect(clippy::disallowed_methods, reason = "it waits before there is a core with an Io")]
+    /// Resolves a listen address. A cluster node retries indefinitely, because a container's DNS name may only appear
+    /// after its process starts.
+    #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
         let waits = self.waits_for_names && self.controllers.is_some() && host_and_port(address).is_some();
         loop {
             match resolve(address) {
-                Err(_) if waits => tracing::warn!("the name in {address} is not known; this node waits until it is"),
+                Err(_) if waits => tracing::warn!("cannot resolve the host name in {address}; retrying until it resolves"),
                 resolved => return resolved,
             }
             std::thread::sleep(NAME_PAUSE);
         }
     }
 
-    /// Takes the flags that stand in the file, where the command line has none.
+    /// Removes the flag entries from `file` and applies those that the command line does not set.
     fn take_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
             text.parse().map_err(|_| format!("{name} in the configuration file is {text}, which is not a number."))
@@ -371,7 +391,7 @@ impl Serve {
         let mut take = |name: &str| file.remove(name);
         for (name, dirs) in [("data-dir", &mut self.data_dir), ("retire-dir", &mut self.retire_dir)] {
             if let Some(listed) = take(name).filter(|_| dirs.is_empty()) {
-                // As Kafka's log.dirs.
+                // Comma-separated, like Kafka's log.dirs.
                 *dirs = listed.split(',').map(|dir| PathBuf::from(dir.trim())).collect();
             }
         }
@@ -408,14 +428,14 @@ impl Serve {
         Ok(())
     }
 
-    /// What Kafka has a name for and this broker a flag: the id and the listeners may be given by either, the rest by the
-    /// flag alone.
+    /// Handles Kafka configs that have an equivalent flag. The node id and the listeners may be set either way; the
+    /// others are rejected with a pointer to the flag.
     fn take_kafkas_names(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
         for name in ["node.id", "broker.id"] {
             let Some(text) = configs.remove(name) else { continue };
             let id = text.parse().map_err(|_| format!("{name} is {text}, which is not a number."))?;
             if let Some(flag) = self.node_id.replace(id).filter(|flag| *flag != id) {
-                return Err(format!("{name} is {id}, and the node's id is {flag} elsewhere; leave one of them out."));
+                return Err(format!("{name} is {id}, but the node id is also set to {flag}; leave one of the two settings out."));
             }
         }
         if let Some(roles) = configs.get("process.roles").filter(|roles| !roles.is_empty())
@@ -428,7 +448,7 @@ impl Serve {
         }
         fill_list(&mut self.listen, configs.remove("listeners"));
         fill_list(&mut self.advertise, configs.remove("advertised.listeners"));
-        // Nodes have a port of their own for each other.
+        // Inter-node traffic always uses the dedicated cluster port.
         configs.remove("inter.broker.listener.name");
         let flags = [
             ("controller.quorum.voters", "controllers"),
@@ -437,7 +457,7 @@ impl Serve {
             ("log.dirs", "data-dir"),
         ];
         match flags.into_iter().find(|(name, _)| configs.contains_key(*name)) {
-            Some((name, flag)) => Err(format!("{name} is not set by its Kafka name here; use --{flag}.")),
+            Some((name, flag)) => Err(format!("{name} cannot be set as a broker config; use --{flag}.")),
             None => Ok(()),
         }
     }
@@ -455,36 +475,37 @@ fn fill_list(flag: &mut Vec<String>, file: Option<String>) {
     }
 }
 
-/// What stands before the name of a variable whose value is meant (Kafka's `EnvVarConfigProvider`).
+/// Prefix of an environment variable reference in a config value (Kafka's `EnvVarConfigProvider`).
 const FROM_ENVIRONMENT: &str = "${env:";
 
-/// A value with those of the variables that it names.
+/// Expands the `${env:NAME}` references in the value of config `name`.
 fn with_environment(name: &str, value: &str) -> Result<String, String> {
-    // Else a password would be the very words that say where it is.
+    // Reject other config providers. Otherwise the reference itself would be used as a password.
     let is_provider =
         |word: &str| word != "env" && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if value.split("${").skip(1).filter_map(|rest| rest.split_once(':')).any(|(word, _)| is_provider(word)) {
         return Err(format!(
-            "{name} names a config provider that there is not; put the value there, or write ${{env:NAME}}."
+            "{name} uses an unsupported config provider; set the value directly, or use ${{env:NAME}}."
         ));
     }
     let mut parts = value.split(FROM_ENVIRONMENT);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.try_fold(first, |text, part| {
-        let (variable, rest) = part.split_once('}').ok_or(format!("{name} lacks the }} of its {FROM_ENVIRONMENT}."))?;
+        let (variable, rest) = part.split_once('}').ok_or(format!("{name} has a {FROM_ENVIRONMENT} reference without a closing }}."))?;
         let set = std::env::var(variable)
-            .map_err(|_| format!("{name} needs the environment variable {variable}; set it."))?;
+            .map_err(|_| format!("{name} refers to the environment variable {variable}, which is missing; set it before starting \
+                 the broker."))?;
         Ok(text + &set + rest)
     })
 }
 
-/// The file's values by their names: `log.retention.ms = 1` and `[log] retention.ms = 1` mean the same.
+/// Parses TOML into a flat map with dotted keys, so `log.retention.ms = 1` and `[log] retention.ms = 1` are equivalent.
 fn read_toml(bytes: &[u8]) -> Result<BTreeMap<String, String>, String> {
     let text = str::from_utf8(bytes).map_err(|_| "Cannot read the configuration file: it is not UTF-8.")?;
-    // The whole error would show its line, which may have a secret.
+    // The full error quotes the offending line, which may contain a secret.
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let line = 1 + error.span().map_or(0, |span| text[..span.start].matches('\n').count());
-        format!("The configuration file is not TOML: line {line}: {}", error.message())
+        format!("The configuration file is not valid TOML: line {line}: {}", error.message())
     })?;
     let mut values = BTreeMap::new();
     flatten("", &toml::Value::Table(table), &mut values)?;
@@ -503,7 +524,7 @@ fn flatten(name: &str, value: &toml::Value, values: &mut BTreeMap<String, String
     Ok(())
 }
 
-/// A value as Kafka writes it: lists with commas.
+/// Formats a TOML value as a Kafka config value. Arrays become comma-separated lists.
 fn text_of(name: &str, value: &toml::Value) -> Result<String, String> {
     Ok(match value {
         toml::Value::String(text) => text.clone(),
@@ -515,7 +536,7 @@ fn text_of(name: &str, value: &toml::Value) -> Result<String, String> {
         }
         toml::Value::Table(_) | toml::Value::Datetime(_) => {
             return Err(format!(
-                "{name} in the configuration file must be a text, a number, true, false or a list of these."
+                "{name} in the configuration file must be a string, a number, a boolean or an array of these."
             ));
         }
     })
@@ -524,29 +545,31 @@ fn text_of(name: &str, value: &toml::Value) -> Result<String, String> {
 fn resolve(address: &str) -> Result<SocketAddr, String> {
     let found = address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
     found.ok_or_else(|| {
-        format!("\"{address}\" is not an address to listen on; write HOST:PORT, for example {DEFAULT_LISTEN}.")
+        format!("Cannot resolve the listen address \"{address}\"; expected HOST:PORT, for example {DEFAULT_LISTEN}.")
     })
 }
 
-/// Reads `HOST:PORT`.
+/// Parses `HOST:PORT`, removing the brackets of an IPv6 host. Returns `None` if it is malformed, the host is empty or
+/// the port is 0.
 pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let (host, port) = (host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?);
     (!host.is_empty() && port > 0).then(|| (host.to_owned(), port))
 }
 
-/// A number without a unit is hardly ever meant as bytes if it is as small as this.
+/// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
 const SMALL_NUMBER: u64 = 1 << 20;
-/// Nor as small as this, where the size of a batch is asked for.
+/// Smallest batch size accepted without a unit.
 const SMALL_BATCH: u64 = 1 << 10;
 
-/// Reads a flag's size, but no number below `small` that lacks its unit, one of `units`.
+/// Parses the size given for `flag`. Rejects a number below `small` that has no unit, and suggests `units` in the
+/// error.
 fn parse_meant_size(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
     let bytes = parse_size(text).map_err(|why| format!("{flag}: {why}"))?;
     let number = text.trim();
     if bytes < small && number.chars().all(|c| c.is_ascii_digit()) {
         let [one, other] = units;
-        return Err(format!("{flag} {number} would be {number} bytes; write {number}{one} or {number}{other}"));
+        return Err(format!("{flag} {number} would be {number} bytes; add a unit, such as {number}{one} or {number}{other}"));
     }
     Ok(bytes)
 }
@@ -568,75 +591,78 @@ fn parse_journal_bypass(text: &str) -> Result<usize, String> {
     bytes.map(|bytes| bytes as usize).map_err(|why| format!("{why}."))
 }
 
-/// Reads `--max-disk`: a size, or a part of the filesystem.
+/// Parses `--max-disk`: a size or a percentage of the filesystem.
 fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
     let Some(percent) = text.trim().strip_suffix('%') else {
         let bytes = parse_large_size("--max-disk", text).map(MaxDisk::Bytes);
-        return bytes.map_err(|why| format!("{why}; a part of the filesystem is written 90%."));
+        return bytes.map_err(|why| format!("{why}; or give a percentage of the filesystem, such as 90%."));
     };
     let percent = percent.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
     percent.map(MaxDisk::Percent).ok_or_else(|| format!("--max-disk {text} is not between 1% and 100%."))
 }
 
-/// `bytes` of memory, if so many shards can work with them, and there are `most`.
+/// Checks that `bytes` of memory is enough for `shards` shards and does not exceed the `max` available. Returns
+/// `bytes`.
 ///
 /// # Errors
-/// A sentence that says what works.
+/// A message that states the violated limit.
 pub fn bearable_memory(bytes: u64, shards: u64, most: u64) -> Result<u64, String> {
     let least = LEAST_MEMORY_PER_CORE * shards;
     if bytes > most {
-        return Err(format!("--memory is {}MiB, and this process may use {}MiB; give less", bytes >> 20, most >> 20));
+        return Err(format!("--memory is {}MiB, but only {}MiB is available to this process; reduce --memory", bytes >> 20, most >> 20));
     }
     if bytes >= least {
         return Ok(bytes);
     }
     let cores = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
     Err(format!(
-        "--memory is {bytes} bytes, and {cores} at least {}MiB; give more, or fewer cores with --cores",
+        "--memory is {bytes} bytes, but {cores} at least {}MiB; increase --memory, or use fewer --cores",
         least >> 20
     ))
 }
 
-/// What the process takes of its address space beside `--memory`, in bytes: stacks, rings, and what the allocator reserves.
+/// Address space needed in addition to `--memory`, in bytes: thread stacks, io_uring rings and allocator reservations.
 const ADDRESS_SPACE: u64 = 2 << 30;
 
-/// Whether so many bytes of address space do for a broker with `memory_bytes`. With less it would end where memory is first
-/// asked for in vain.
+/// Checks that an address space limit of `max` bytes is enough for a broker with `memory_bytes` of memory. With too low
+/// a limit, the process would abort later at the first failed allocation.
 ///
 /// # Errors
-/// A sentence that says what does.
+/// A message that states the required limit.
 pub fn check_address_space(memory_bytes: u64, most: u64) -> Result<(), String> {
     let needed = memory_bytes.saturating_add(ADDRESS_SPACE);
     if most >= needed {
         return Ok(());
     }
     Err(format!(
-        "this process may have {}MiB of address space, and with --memory {}MiB it needs {}MiB; raise RLIMIT_AS (ulimit -v, LimitAS=)",
+        "the address space limit is {}MiB, but --memory {}MiB requires {}MiB; raise RLIMIT_AS (ulimit -v, \
+         LimitAS=)",
         most >> 20,
         memory_bytes >> 20,
         needed >> 20
     ))
 }
 
-/// Whether so many descriptors do for a broker with so many shards: for the rings, event counters and journals of its cores, and for
-/// a connection. With more, but few, connections and partitions wait for one another.
+/// Checks that `max` file descriptors cover the io_uring instances, eventfds and journals of `shards` shards, plus a
+/// connection. Just above this minimum the broker works, but connections and partitions compete for descriptors.
 ///
 /// # Errors
-/// A sentence that says what does.
+/// A message that states the required limit.
 pub fn check_descriptors(shards: usize, most: usize) -> Result<(), String> {
     let needed = OWN_DESCRIPTORS * (2 + shards);
     if most >= needed {
         return Ok(());
     }
     Err(format!(
-        "this process may have {most} descriptors, and needs at least {needed}; raise RLIMIT_NOFILE (ulimit -n, LimitNOFILE=)"
+        "the open file limit is {most} descriptors, but at least {needed} are required; raise RLIMIT_NOFILE \
+         (ulimit -n, LimitNOFILE=)"
     ))
 }
 
-/// Reads a size such as `512MiB`, `8GiB`, `2g` or a number of bytes. K, M, G and T are powers of 1024.
+/// Parses a size such as `512MiB`, `8GiB`, `2g` or a number of bytes. K, M, G and T are powers of 1024.
 ///
 /// # Errors
-/// Why it is not a size.
+/// If the text is malformed, or the size is zero or overflows.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
@@ -647,10 +673,10 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         "m" | "mb" | "mib" => 20,
         "g" | "gb" | "gib" => 30,
         "t" | "tb" | "tib" => 40,
-        _ => return Err(format!("\"{text}\" is not a size; write for example 512MiB or 8GiB")),
+        _ => return Err(format!("\"{text}\" is not a size; expected a value such as 512MiB or 8GiB")),
     };
     let number: u64 =
-        number.parse().map_err(|_| format!("\"{text}\" is not a size; write for example 512MiB or 8GiB"))?;
+        number.parse().map_err(|_| format!("\"{text}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
     number.checked_mul(1 << shift).filter(|size| *size > 0).ok_or_else(|| format!("\"{text}\" is out of range"))
 }
 
@@ -672,19 +698,19 @@ mod tests {
         let defaults = settings(&[], None).expect("defaults are complete");
         assert_eq!(defaults.listeners, [ListenerConfig::new(Protocol::Plaintext, ([127, 0, 0, 1], 9092).into())]);
         assert_eq!((defaults.node_id, defaults.cores), (1, None));
-        let metrics = |flags: &[&str]| settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("an address").metrics;
+        let metrics = |flags: &[&str]| settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("the metrics address is valid").metrics;
         let at = |port, is_default| Some(MetricsAddress { address: ([127, 0, 0, 1], port).into(), is_default });
         assert_eq!(defaults.metrics, at(9644, true));
         assert_eq!((metrics(&[]), metrics(&["--metrics", "127.0.0.1:3"])), (at(2, false), at(3, false)));
         assert_eq!(metrics(&["--metrics", "off"]), None);
-        let numbered = settings(&["--set", "broker.id=0", "--set", "node.id=0"], None).expect("Kafka's names");
+        let numbered = settings(&["--set", "broker.id=0", "--set", "node.id=0"], None).expect("broker.id and node.id are accepted");
         assert_eq!((numbered.node_id, numbered.broker_configs.is_empty()), (0, true));
     }
 
     #[test]
     fn there_may_be_several_data_directories_and_some_that_are_to_be_emptied() {
         let dirs = |flags: &[&str], file| {
-            let read = settings(flags, file).expect("they differ");
+            let read = settings(flags, file).expect("the directories are distinct");
             (shown(&read.data_dirs), read.retired_dirs)
         };
         assert_eq!(dirs(&[], None), ("./corelog-data".to_owned(), 0));
@@ -692,14 +718,14 @@ mod tests {
         assert_eq!(dirs(&["--data-dir", "/a"], Some("data-dir = \"/b, /c\"")), ("/a".to_owned(), 0));
         let file = "data-dir = [\"/b\", \"/c\"]\nretire-dir = \"/d\"";
         assert_eq!(dirs(&[], Some(file)), ("/b,/c,/d".to_owned(), 1));
-        assert_eq!(settings(&[], Some(file)).expect("they differ").static_configs()["log.dirs"], "/b,/c,/d");
+        assert_eq!(settings(&[], Some(file)).expect("the directories are distinct").static_configs()["log.dirs"], "/b,/c,/d");
     }
 
     #[test]
     fn flags_win_over_the_file_and_kafkas_names_come_through() {
         let file =
             "node-id = 7\ncores = \"0-1\"\nnum.partitions = 3\nlog.retention.ms = 5\n\"min.insync.replicas\" = \"2\"\n";
-        let read = settings(&["--cores", "2", "--set", "num.partitions=8"], Some(file)).expect("a right file");
+        let read = settings(&["--cores", "2", "--set", "num.partitions=8"], Some(file)).expect("the file is valid");
         assert_eq!((read.node_id, read.cores), (7, Some(vec![2])));
         let configs = [("log.retention.ms", "5"), ("min.insync.replicas", "2"), ("num.partitions", "8")];
         assert_eq!(read.broker_configs, configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
@@ -707,10 +733,10 @@ mod tests {
 
     #[test]
     fn unreachable_addresses_and_wrong_flags_are_refused_with_a_remedy() {
-        let refused = |flags: &[&str]| settings(flags, None).expect_err("it is refused");
+        let refused = |flags: &[&str]| settings(flags, None).expect_err("the flags are rejected");
         assert!(refused(&["--listen", "0.0.0.0:9092", "--insecure"]).contains("--advertise"));
-        assert!(refused(&["--advertise", "0.0.0.0:9092"]).contains("every address"));
-        assert!(refused(&["--advertise", "[::]:9092"]).contains("every address"));
+        assert!(refused(&["--advertise", "0.0.0.0:9092"]).contains("wildcard address"));
+        assert!(refused(&["--advertise", "[::]:9092"]).contains("wildcard address"));
         assert!(refused(&["--listen", "nonsense"]).contains("HOST:PORT"));
         assert!(refused(&["--metrics", "on"]).contains("HOST:PORT"));
         assert!(refused(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
@@ -734,18 +760,19 @@ mod tests {
         assert!(refused(&["--memory", "10x"]).contains("not a size"));
         assert!(refused(&["--max-disk", "90x"]).contains("90%"));
         assert!(refused(&["--max-disk", "101%"]).contains("between"));
-        let max_disk = |text| settings(&["--max-disk", text], None).expect("a bound").max_disk;
+        let max_disk = |text| settings(&["--max-disk", text], None).expect("the limit is valid").max_disk;
         assert_eq!(max_disk("2TiB"), Some(MaxDisk::Bytes(2 << 40)));
         assert_eq!(max_disk("85%"), Some(MaxDisk::Percent(85)));
-        let error = settings(&["--max-disk", "90"], None).expect_err("it lacks its unit");
+        let error = settings(&["--max-disk", "90"], None).expect_err("the unit is missing");
         assert_eq!(
             error,
-            "--max-disk 90 would be 90 bytes; write 90MiB or 90GiB; a part of the filesystem is written 90%."
+            "--max-disk 90 would be 90 bytes; add a unit, such as 90MiB or 90GiB; or give a percentage of \
+             the filesystem, such as 90%."
         );
-        assert_eq!(settings(&["--memory", "536870912"], None).expect("bytes").memory_bytes, Some(512 << 20));
+        assert_eq!(settings(&["--memory", "536870912"], None).expect("a large size needs no unit").memory_bytes, Some(512 << 20));
         let open = ["--listen", "0.0.0.0:9092", "--insecure", "--advertise", "b1:9093"];
-        assert_eq!(settings(&open, None).expect("accepted").listeners[0].advertised.address(), "b1:9093");
-        let v6 = settings(&["--listen", "[::1]:0"], None).expect("loopback");
+        assert_eq!(settings(&open, None).expect("the flags are valid").listeners[0].advertised.address(), "b1:9093");
+        let v6 = settings(&["--listen", "[::1]:0"], None).expect("the IPv6 loopback address is valid");
         assert_eq!(v6.static_configs()["advertised.listeners"], "PLAINTEXT://[::1]:0");
     }
 
@@ -757,7 +784,7 @@ mod tests {
                 listener.security.protocol.map=OUT:SASL_SSL,CONTROLLER:SSL\nnum.partitions : \\\n 3\n";
             settings(&["--config", "server.properties"], Some(&format!("{file}{more}")))
         };
-        let alone = read("controller.quorum.bootstrap.servers=localhost:9093").expect("it is one node");
+        let alone = read("controller.quorum.bootstrap.servers=localhost:9093").expect("the single-node file is valid");
         assert_eq!((alone.node_id, shown(&alone.data_dirs), alone.cluster.is_none()), (2, "/a,/b".to_owned(), true));
         assert_eq!(Vec::from_iter(alone.broker_configs.keys()), ["listener.security.protocol.map", "num.partitions"]);
         let [listener] = &alone.listeners[..] else { panic!("{:?}", alone.listeners) };
@@ -765,12 +792,12 @@ mod tests {
             (listener.name(), listener.protocol, listener.advertised.address()),
             ("OUT", Protocol::SaslSsl, "b:1".to_owned())
         );
-        let node = read("controller.quorum.voters=1@a:9093,2@b:9093").expect("it is one of two");
+        let node = read("controller.quorum.voters=1@a:9093,2@b:9093").expect("the two-node file is valid");
         assert!(node.security.wants_secure_nodes && node.cluster.is_some_and(|cluster| cluster.listen.port() == 9093));
         for (line, remedy) in [
             ("controller.quorum.bootstrap.servers=a:9093,b:9093", "controller.quorum.voters"),
-            ("create.topic.policy.class.name=com.example.Mine", "no counterpart"),
-            ("listener.name.out.ssl.engine.factory.class=com.example.Mine", "no counterpart"),
+            ("create.topic.policy.class.name=com.example.Mine", "not supported"),
+            ("listener.name.out.ssl.engine.factory.class=com.example.Mine", "not supported"),
             ("ssl.key.password=${file:/secrets:key}", "config provider"),
         ] {
             assert!(read(line).expect_err(line).contains(remedy), "{line}");
@@ -834,10 +861,10 @@ mod tests {
     fn memory_that_is_too_small_for_the_cores_is_refused_with_the_least_that_works() {
         let enough_memory = |bytes, shards| bearable_memory(bytes, shards, 1 << 30);
         assert_eq!(enough_memory(64 << 20, 2), Ok(64 << 20));
-        assert!(enough_memory(2 << 30, 2).expect_err("there is less").contains("1024MiB"));
-        let refused = enough_memory((64 << 20) - 1, 2).expect_err("it is too small");
+        assert!(enough_memory(2 << 30, 2).expect_err("more than the available memory is rejected").contains("1024MiB"));
+        let refused = enough_memory((64 << 20) - 1, 2).expect_err("too little memory is rejected");
         assert!(refused.contains("64MiB") && refused.contains("2 cores") && refused.contains("--cores"), "{refused}");
-        assert!(enough_memory(1, 1).expect_err("it is too small").contains("32MiB"));
+        assert!(enough_memory(1, 1).expect_err("too little memory is rejected").contains("32MiB"));
     }
 
     #[test]

@@ -1,41 +1,41 @@
-//! Which core does what.
+//! Assigns the shards and the metadata thread to CPU cores. This module only plans; it starts no threads.
 //!
-//! The invariant of a plan: each shard has a core of its own, and all cores are among those that the process
-//! may use. It does not start anything.
+//! Invariant: no two shards share a core, and every assigned core is available to the process.
 
 use std::fmt;
 
-/// Which core each part of the node runs on.
+/// The assignment of a node's threads to CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorePlan {
-    /// The cores of the shards, shard 0 first. Never empty.
+    /// The core of each shard, indexed by shard. Empty only on a dedicated controller.
     pub shards: Vec<usize>,
-    /// The core of the metadata; it may be a shard's too.
+    /// The core of the metadata thread, which may also run a shard.
     pub metadata: usize,
 }
 
-/// With fewer cores than these, the metadata shares one with the last shard.
+/// Minimum number of cores for the metadata thread to get its own. With fewer, it shares the last shard's core.
 const CORES_FOR_METADATA: usize = 4;
 
 impl CorePlan {
-    /// Plans for the `available` cores: `wanted` of them (all if none are named), `metadata` for the metadata.
+    /// Builds a plan from the `available` cores, `--cores` (`wanted`; all if `None`) and `--metadata-cores`
+    /// (`metadata`).
     ///
     /// # Errors
-    /// A sentence that says what is wrong and what there is.
+    /// If a requested core is unavailable, there are no cores, or `metadata` is not exactly one core.
     pub fn new(available: &[usize], wanted: Option<&[usize]>, metadata: Option<&[usize]>) -> Result<CorePlan, String> {
         let metadata = match metadata {
             None => None,
             Some([one]) => Some(*one),
             Some(_) => {
-                return Err("--metadata-cores takes one core: this node runs one member of the metadata quorum.".into());
+                return Err("--metadata-cores takes exactly one core, because a node runs a single metadata thread.".into());
             }
         };
         let mut shards = wanted.unwrap_or(available).to_vec();
         for core in shards.iter().chain(&metadata) {
             if !available.contains(core) {
                 return Err(format!(
-                    "Core {core} is not available to this process; available are {}. \
-                     Name some of them with --cores.",
+                    "Core {core} is not available to this process; the available cores are {}. Choose from \
+                     these with --cores.",
                     CoreList(available)
                 ));
             }
@@ -43,19 +43,19 @@ impl CorePlan {
         if wanted.is_none() && metadata.is_some() && shards.len() > 1 {
             shards.retain(|core| Some(*core) != metadata);
         }
-        let last = *shards.last().ok_or("There is no core to run on: name some with --cores.")?;
+        let last = *shards.last().ok_or("There is no core to run on; specify at least one with --cores.")?;
         if metadata.is_none() && shards.len() >= CORES_FOR_METADATA {
             shards.pop();
         }
         Ok(CorePlan { shards, metadata: metadata.unwrap_or(last) })
     }
 
-    /// Whether the metadata shares a core with a shard.
+    /// Returns true if the metadata thread shares a core with a shard.
     pub fn metadata_shares(&self) -> bool {
         self.shards.contains(&self.metadata)
     }
 
-    /// Every part's core: the shards', then the metadata's.
+    /// Returns the core of every thread: the shards in order, then the metadata thread.
     pub fn all(&self) -> Vec<usize> {
         self.shards.iter().copied().chain([self.metadata]).collect()
     }
@@ -66,13 +66,13 @@ impl fmt::Display for CorePlan {
         let shards = CoreList(&self.shards);
         match self.metadata_shares() {
             _ if self.shards.is_empty() => write!(f, "no shards, metadata on core {}", self.metadata),
-            true => write!(f, "shards on cores {shards}, metadata on core {} with a shard", self.metadata),
+            true => write!(f, "shards on cores {shards}, metadata on core {} (shared with a shard)", self.metadata),
             false => write!(f, "shards on cores {shards}, metadata on core {}", self.metadata),
         }
     }
 }
 
-/// Cores as people write them: `0-3,6`.
+/// Displays core numbers in CPU list format, such as `0-3,6`.
 pub struct CoreList<'a>(pub &'a [usize]);
 
 impl fmt::Display for CoreList<'_> {
@@ -90,25 +90,25 @@ impl fmt::Display for CoreList<'_> {
     }
 }
 
-/// Reads a list of cores such as `0-3,6`.
+/// Parses a CPU list such as `0-3,6`.
 ///
 /// # Errors
-/// A sentence that says which part is not understood, or which core is named twice.
+/// A message that names the invalid item or the duplicate core.
 pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
     let mut cores = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let number = |text: &str| {
             let number = text.trim().parse::<usize>().ok().filter(|core| *core < MOST_CORES);
-            number.ok_or_else(|| format!("\"{part}\" is not a core or a range of cores; write for example 0-3,6"))
+            number.ok_or_else(|| format!("\"{part}\" is not a core number or range; expected a list such as 0-3,6"))
         };
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
-            return Err(format!("the range \"{part}\" runs backwards"));
+            return Err(format!("the range \"{part}\" ends before it starts"));
         }
         for core in first..=last {
             if cores.contains(&core) {
-                return Err(format!("core {core} is named twice"));
+                return Err(format!("core {core} is listed twice"));
             }
             cores.push(core);
         }
@@ -116,7 +116,7 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
     Ok(cores)
 }
 
-/// More than any machine has; bounds what a range may ask for.
+/// Exclusive upper limit on core numbers, which keeps a parsed range small.
 const MOST_CORES: usize = 4096;
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn metadata_has_a_core_of_its_own_from_four_on() {
-        let plan = |available: &[usize]| CorePlan::new(available, None, None).expect("a plan");
+        let plan = |available: &[usize]| CorePlan::new(available, None, None).expect("the default plan is valid");
         assert_eq!(plan(&[0, 1, 2, 3]), CorePlan { shards: vec![0, 1, 2], metadata: 3 });
         assert_eq!(plan(&[0, 1]), CorePlan { shards: vec![0, 1], metadata: 1 });
         assert!(plan(&[0, 1]).metadata_shares());
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(plan(&[1, 2], &[0]), Ok(CorePlan { shards: vec![1, 2], metadata: 0 }));
         assert_eq!(plan(&[1, 2], &[2]), Ok(CorePlan { shards: vec![1, 2], metadata: 2 }));
         assert_eq!(CorePlan::new(&[0, 1, 2], None, Some(&[1])), Ok(CorePlan { shards: vec![0, 2], metadata: 1 }));
-        let error = plan(&[1, 9], &[0]).expect_err("core 9 is absent");
+        let error = plan(&[1, 9], &[0]).expect_err("core 9 is unavailable");
         assert!(error.contains("Core 9") && error.contains("0-4"), "{error}");
     }
 }

@@ -1,8 +1,8 @@
-//! From a request to its handler, and when it may start.
+//! Routes each request to its handler, after reserving the memory it needs.
 //!
-//! The invariant: what ApiVersions lists is what is served, both from [`crate::apis`]. An unknown API or version
-//! closes the connection without an answer, except for ApiVersions, which tells the versions it has. What a
-//! request does is for its handler.
+//! Invariant: the APIs dispatched here are exactly those that ApiVersions advertises, since both come from
+//! [`crate::apis`]. An unsupported API or version closes the connection without a response. The exception is
+//! ApiVersions, which responds with its supported versions.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -24,19 +24,19 @@ use crate::memory::{until_written, wait_for_memory, with_memory};
 use crate::security::changes;
 use crate::unpacking::Part;
 
-/// A request that has started.
+/// The eventual response to a request that has been started.
 pub enum Pending {
-    /// Answered already.
+    /// The response is ready; `None` once it has been taken.
     Answered(Option<Answer>),
-    /// Batches on their way to their shards.
+    /// A Produce request whose batches have been sent to their shards.
     Produce(Box<produce::UnderWay>),
-    /// A task of its own will answer.
+    /// A separate task will deliver the response.
     Task(Receiver<Answer>),
 }
 
 impl Pending {
-    /// How long the client shall be silent for what it has sent, if that is known before the answer: what it has
-    /// pipelined after it waits as well.
+    /// Returns the throttle time known before the response is ready (Produce only), so that pipelined requests can be
+    /// delayed too.
     pub fn throttle(&self) -> Duration {
         match self {
             Pending::Produce(under_way) => under_way.throttled(),
@@ -44,19 +44,19 @@ impl Pending {
         }
     }
 
-    /// Gives the answer, if it is there, memory of its own; gives the bytes copied.
+    /// Copies the response, if it is ready, out of shared buffers. Returns the number of bytes copied.
     pub fn copy_out(&mut self) -> usize {
         let mut copied = 0;
         match self {
             Pending::Answered(answer) => copied = answer.as_mut().map_or(0, Answer::copy_out),
-            // Its answers are small.
+            // Produce responses are small.
             Pending::Produce(_) => {}
             Pending::Task(receiver) => receiver.change(|answer| copied = answer.copy_out()),
         }
         copied
     }
 
-    /// Whether its answer is there, and has memory of that class.
+    /// Returns true if the response is ready and holds memory of `class`.
     pub fn holds(&mut self, class: Memory) -> bool {
         let mut holds = false;
         match self {
@@ -67,21 +67,22 @@ impl Pending {
         holds
     }
 
-    /// The answer; to be taken once. The future may be dropped and asked for again.
+    /// Waits for the response, which can be taken only once. Cancel-safe: the future may be dropped and the method
+    /// called again.
     pub async fn answer(&mut self) -> Answer {
         match self {
-            Pending::Answered(answer) => answer.take().expect("an answer is taken once"),
+            Pending::Answered(answer) => answer.take().expect("a response is taken only once"),
             Pending::Produce(under_way) => under_way.answer().await,
             Pending::Task(receiver) => receiver.await.unwrap_or_else(Answer::hang_up),
         }
     }
 }
 
-/// Starts a request. A Produce has entered its shards' queues when this returns, a Fetch is under way, and so
-/// is what waits for other members of a group; any other request is done.
+/// Starts handling a request. On return, a Produce has been queued on its shards; a Fetch, ShareFetch, JoinGroup or
+/// SyncGroup runs in its own task; any other request is complete.
 ///
 /// # Errors
-/// What closes the connection.
+/// If the connection must be closed.
 pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
     match call.api_key {
         ApiKey::Produce => {
@@ -105,7 +106,7 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
     }
     let mut answer = match reserve_now(broker.core.accounts(), answer) {
         Ok(answer) => answer,
-        // It is made again when there is memory for it.
+        // Drop the response, and build it again once memory is available.
         Err(answer) if changes_nothing(call.api_key) => {
             let bytes = answer.memory;
             drop(answer);
@@ -130,8 +131,8 @@ async fn reserve(broker: &Broker, call: &Call, class: Memory, bytes: usize) -> R
     wait_for_memory(broker, &call.client, broker.core.accounts().nothing(class), bytes).await
 }
 
-/// Memory for what a request that is not small is unpacked into, and for its answer: of those that take the most there
-/// is one at a time of each kind.
+/// Reserves memory for decoding a large request and for its response; returns `None` for a small request. The very
+/// largest requests run one at a time per pool.
 async fn room_to_unpack<'b>(broker: &'b Broker, call: &Call) -> Result<Option<(Part<'b>, Reservation)>, HangUp> {
     if call.size() <= if call.api.waits_unpacked() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST } {
         return Ok(None);
@@ -146,8 +147,8 @@ async fn room_to_unpack<'b>(broker: &'b Broker, call: &Call) -> Result<Option<(P
     Ok(Some((part, held)))
 }
 
-/// As above for Produce, Fetch and group requests, but only if they name very many things. The memory is of a class of its own,
-/// so that they wait for each other and never for answers that a client leaves unread.
+/// Reserves decoding memory for a produce, fetch or group request with very many array elements. It comes from a
+/// separate class, so these requests wait only for each other and never for unread responses.
 async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     if call.names_many() {
         let bytes = (call.size() * limits::UNPACKED_FACTOR).min(broker.core.accounts().limit(Memory::Replies));
@@ -157,9 +158,10 @@ async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     Ok(())
 }
 
-/// Memory for what the answer to a fetch says besides its records, while it is worked out, if that may be much: a request
-/// of a few bytes has one for all of its session. As everywhere, the memory of answers is
-/// taken before that of [`room_for_many`]: else each could wait for the other.
+/// Reserves memory for the non-record part of a fetch response, if that may be large. Even a tiny request can get a
+/// response that covers its whole session.
+///
+/// To avoid deadlock, response memory is always reserved before that of [`reserve_for_many_elements`].
 async fn room_for_frame(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
     let bytes = match call.api_key {
@@ -175,7 +177,7 @@ async fn room_for_frame(broker: &Broker, call: &Call) -> Result<(), HangUp> {
     Ok(())
 }
 
-/// Whether a request can be served twice.
+/// Returns true if requests of this API can safely be handled twice.
 fn changes_nothing(api_key: ApiKey) -> bool {
     matches!(
         api_key,
@@ -209,8 +211,8 @@ fn changes_nothing(api_key: ApiKey) -> bool {
     )
 }
 
-/// Serves a request, but for Produce. Each API has a future of its own size: together they would make every connection as large
-/// as the largest, idle or not.
+/// Calls the handler of any API except Produce. Each future is boxed separately. A combined future would be as large as
+/// the largest, and every connection would pay for it even when idle.
 fn serve<'c>(broker: &'c Rc<Broker>, call: &'c Call) -> Pin<Box<dyn Future<Output = Result<Answer, HangUp>> + 'c>> {
     match call.api {
         Api::Fetch => Box::pin(handlers::fetch::answer(broker, call)),
@@ -285,17 +287,17 @@ fn serve<'c>(broker: &'c Rc<Broker>, call: &'c Call) -> Pin<Box<dyn Future<Outpu
         Api::DescribeProducers => Box::pin(handlers::transactions::describe_producers(broker, call)),
         Api::DescribeTransactions => Box::pin(handlers::transactions::describe(broker, call)),
         Api::ListTransactions => Box::pin(handlers::transactions::list(broker, call)),
-        Api::Produce => unreachable!("it is started by itself"),
+        Api::Produce => unreachable!("Produce requests are dispatched by produce::start"),
     }
 }
 
-/// Lets a task of its own answer: it may wait for what other clients do.
+/// Handles the request in its own task, because it may have to wait for other clients.
 fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
     let (sender, receiver) = local::oneshot();
     let of_task = broker.clone();
     broker.io().spawn(Class::Foreground, async move {
         let answer = serve_beside(&of_task, &call).await.unwrap_or_else(|refusal| {
-            tracing::debug!(%refusal, "a request is refused");
+            tracing::debug!(%refusal, "request rejected; closing the connection");
             refusal.count(&of_task.io().stats().refusals);
             Answer::hang_up()
         });
@@ -306,10 +308,11 @@ fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
 }
 
 async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    // It waits for other members, whose requests must find memory too.
+    // These requests wait for other group members, whose requests need request memory too.
     let waits_for_members = matches!(call.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
     if waits_for_members && !call.may_wait(broker.core.accounts(), 0) {
-        tracing::debug!("a request of a group waits with memory of requests");
+        tracing::debug!("purgatory memory is exhausted; a JoinGroup or SyncGroup request keeps its request memory while it \
+             waits");
     }
     room_for_frame(broker, call).await?;
     room_for_many(broker, call).await?;
@@ -317,7 +320,8 @@ async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     let answer = match waits_for_members {
         true => match future::poll_once(&mut served).await {
             Some(answer) => answer,
-            // The group has heard of it, and keeps its member until the session's end.
+            // The coordinator has received the request. If the client disconnects, the member stays until its session
+            // times out.
             None => {
                 call.unpacked.take();
                 call.client.unless_it_leaves(served).await.unwrap_or(Err(HangUp::Gone))

@@ -1,13 +1,13 @@
-//! What a core of the broker counts of its requests for those who watch it; [`crate::http`] shows it.
+//! Records the per-core request statistics that [`crate::metrics`] exports.
 //!
-//! The hot files call one function here for each event. None of it decides anything.
+//! The request path calls one function here per event. The statistics never affect behaviour.
 
 use engine::io::Instant;
 use engine::protocol::ApiKey;
 
 use crate::quota::QuotaManager;
 
-/// A request has come whose header could be read; gives the time.
+/// Counts a request of `bytes` bytes whose header has been decoded. Returns the current time, for measuring latency.
 pub fn request(quotas: &QuotaManager, api_key: ApiKey, bytes: usize) -> Instant {
     let of_api = quotas.stats().api(api_key.code());
     of_api.requests.add(1);
@@ -15,7 +15,7 @@ pub fn request(quotas: &QuotaManager, api_key: ApiKey, bytes: usize) -> Instant 
     quotas.now()
 }
 
-/// Its answer is ready to be written.
+/// Records the size and latency of a response that is ready to be written.
 pub fn answer(quotas: &QuotaManager, api_key: ApiKey, began: Instant, bytes: usize) {
     let stats = quotas.stats();
     let times = match api_key {

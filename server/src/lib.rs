@@ -1,11 +1,18 @@
-//! The broker: from sockets to shards.
+//! The Corelog broker: the Kafka protocol layer between client sockets and the engine's shards.
 //!
-//! Read in this order: [`broker`] is what runs on each core, [`listener`] brings connections, [`security::authentication`] finds out
-//! whose they are, [`connection`] cuts them into requests, [`dispatch`] finds the handler, [`handlers`] ask shards and controller. Only the
-//! binary chooses a backend; everything here reaches the world through the engine's `Io`, but for the threads of
-//! [`http`], which shows what [`figures`] counts, and of [`logging`].
+//! A good reading order follows a request:
+//! - [`broker`] holds the state of each core.
+//! - [`listener`] accepts connections.
+//! - [`authentication`] identifies the client.
+//! - [`connection`] splits the stream into requests.
+//! - [`dispatch`] selects the handler.
+//! - [`handlers`] call the shards and the controller.
+//!
+//! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
+//! [`logging`] and of [`metrics`], which exports the counters recorded by [`stats`].
 
-/// Whether this bug is put in; never without the feature `planted`.
+/// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
+/// without the `planted` feature.
 #[cfg(feature = "planted")]
 macro_rules! planted {
     ($bug:ident) => {

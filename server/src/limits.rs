@@ -1,258 +1,271 @@
-//! What bounds a connection and a core's memory, each with its reason.
+//! Limits and timeouts for connections and per-core memory, each with its rationale.
 //!
-//! The invariant: whatever clients do, a core holds no more than its budgets and these bounds allow.
+//! Invariant: whatever clients do, a core uses no more memory than its budget and these limits allow.
 
 use std::time::Duration;
 
-/// Requests that a connection may have started and not answered. Java's clients keep 5, librdkafka far more
-/// if told to; beyond some dozens nothing gets faster.
+/// Maximum in-flight Produce requests per connection. The Java client uses 5 and librdkafka can use far more, but
+/// throughput stops improving after a few dozen.
 pub const REQUESTS_IN_FLIGHT: usize = 64;
 
-/// Bytes of requests that a connection may have started and not answered, unless a single one is larger.
+/// Maximum total size of a connection's in-flight requests, in bytes. A single larger request is still accepted.
 pub const REQUEST_BYTES_IN_FLIGHT: usize = 16 << 20;
 
-/// Fetches that a connection may have in flight: each may answer with `fetch.max.bytes`.
+/// Maximum in-flight Fetch requests per connection. Each response can be as large as `fetch.max.bytes`.
 pub const FETCHES_IN_FLIGHT: usize = 4;
 
-/// The smallest and the largest piece that is read at a time; it doubles while reads fill it. The smallest is
-/// what an idle connection costs.
+/// Range of the adaptive socket read size in bytes, which doubles while reads fill the buffer. An idle connection holds
+/// a buffer of the minimum size.
 pub const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
-/// The most that a read between two requests waits with, unless the one before was filled: what a connection costs that
-/// was busy and is idle now.
+/// Maximum read size between requests, in bytes, unless the previous read filled its buffer. Limits the memory of a
+/// connection that goes idle after being busy.
 pub const READ_BYTES_WHEN_QUIET: usize = 32 << 10;
 
-/// Bytes written at a time: the unit in which [`WRITE_STALL`] sees progress.
+/// Maximum bytes per socket write. [`WRITE_TIMEOUT`] applies to each write.
 pub const WRITE_BYTES: usize = 1 << 20;
 
-/// The longest id of a group that shares partitions: each of them keeps it.
+/// Maximum length of a share group id in bytes. Every share partition stores the id.
 pub const SHARE_GROUP_ID_BYTES: usize = 512;
 
-/// A share consumer without a place for its session is held back for so long before it hears of that.
+/// Delay before responding with SHARE_SESSION_LIMIT_REACHED, which slows the client's retries.
 pub const WAIT_FOR_SESSION: Duration = Duration::from_secs(1);
 
-/// An answer of at most this size waits for memory with its like only: those who do not read large ones must not hold
-/// up the others.
+/// Responses up to this many bytes use a separate memory class, so that clients that do not read large responses cannot
+/// block them.
 pub const SMALL_ANSWER: usize = 64 << 10;
 
-/// How long a peer may leave a piece of an answer unread, after all that its machine buffers, while others wait for the
-/// memory of requests or of small answers.
+/// How long a socket write may stay blocked before the connection can be evicted to free request memory or
+/// small-response memory.
 pub const ANSWER_STALL: Duration = Duration::from_millis(500);
 
-/// The same for the memory of large answers, unless a consumer reads them: also how long they may lie behind a fetch that waits.
+/// How long a large response may stay unread, or queued behind a waiting fetch, before the connection can be evicted
+/// under memory pressure. Consumers get longer to read theirs.
 pub const LARGE_ANSWER_STALL: Duration = Duration::from_secs(2);
 
-/// After so long a request that waits for news is answered when there is no memory to wait with.
+/// Maximum time a fetch waits for new records when no purgatory memory is available.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);
 
-/// An answer that is left unread for so long gets memory of its own: until then it is a part of buffers that others share.
-/// An ordinary reader takes a piece in milliseconds.
+/// A response that stays unread this long is copied, so that it stops pinning shared buffers. A normal client accepts a
+/// write within milliseconds.
 pub const SHARED_ANSWER_STALL: Duration = Duration::from_millis(500);
 
-/// Answers that are ready go out together up to this many bytes.
+/// Ready responses are combined into one write until they reach this many bytes.
 pub const WRITE_BATCH_BYTES: usize = 256 << 10;
 
-/// How long a peer may take to accept [`WRITE_BYTES`] before its connection is closed: it holds answers in
-/// memory that others wait for.
+/// How long a client may take to accept [`MAX_WRITE_BYTES`] before its connection is closed. Unsent responses hold
+/// memory that others need.
 pub const WRITE_STALL: Duration = Duration::from_secs(30);
 
-/// How long a peer may pause inside a request before its connection is closed.
+/// How long a client may pause in the middle of a request before its connection is closed.
 pub const BODY_STALL: Duration = Duration::from_secs(60);
 
-/// A request that arrives at less than this, in bytes a second, and needs more than a second yet, makes room when others
-/// wait for memory.
+/// Receive rate, in bytes per second, below which a request is slow if it also needs more than another second to
+/// finish. Slow requests may be evicted under memory pressure.
 pub const SLOW_RATE: u64 = 1 << 20;
 
-/// Whatever has come of a request, with nothing more for so long it is slow too.
+/// A partial request counts as stalled after this long without data, regardless of its earlier rate.
 pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// How long others wait for memory before slow ones make room. Ordinary requests are read and served in less.
+/// How long a request waits for memory before slow connections are evicted. Ordinary requests are read and handled in
+/// less time.
 pub const MEMORY_PATIENCE: Duration = Duration::from_millis(100);
 
-/// By how much memory is reserved ahead of what arrives of a request. What is promised and does not come is wasted.
+/// Bytes reserved ahead of the received part of a request. Kept small, because the data may never arrive.
 pub const PIECE: usize = 64 << 10;
 
-/// The same for a request that arrives slowly: what others free is not for it alone.
+/// Bytes reserved ahead for a slowly arriving request, so that it does not absorb all the memory that others free.
 pub const PIECE_OF_SLOW: usize = 4 << 10;
 
-/// The same while half of the memory is free: a batch of the default largest size then takes one step.
+/// Bytes reserved ahead while more than half of the memory class is free. Covers a batch of the default maximum size in
+/// one step.
 pub const PIECE_WITH_ROOM: usize = 1 << 20;
 
-/// A request of at most this size waits for memory with its like only: heartbeats, commits and small batches do not
-/// wait for what others upload.
+/// Requests up to this many bytes use a separate memory class, so that heartbeats, commits and small batches never wait
+/// behind large uploads.
 pub const SMALL_REQUEST: usize = 64 << 10;
 
-/// A request of an admin is unpacked without asking for memory up to this size: all connections may have one at the same time.
+/// Admin requests up to this many bytes are decoded without reserving memory. The value is low because every connection
+/// may have one at once.
 pub const SMALL_ADMIN_REQUEST: usize = 512;
 
-/// The answer to a fetch, without records, is no more than so many times its request.
+/// Upper limit on the size of a fetch response without its records, as a multiple of the request size.
 pub const ANSWERED_FACTOR: usize = 3;
 
-/// What a request is unpacked into, and its answer, may take so many times its size: a topic's name of two letters takes
-/// five bytes in a Metadata request, and some 250 when it is read and answered.
+/// Upper limit on the memory for a decoded request and its response, as a multiple of the request size. For example, a
+/// two-letter topic name takes 5 bytes in a Metadata request and about 250 to process.
 pub const UNPACKED_FACTOR: usize = 50;
 
-/// Answers of a core that are worked out at the same time, of those that may be far longer than their requests: what
-/// groups have, what partitions remember.
+/// Maximum number of responses per core being built at once that may be far larger than their requests, such as group
+/// or producer descriptions.
 pub const TOLD_AT_ONCE: usize = 4;
 
-/// Things that a request may name without asking for memory first, each some hundred bytes when it is read.
+/// Number of array elements that a request may have without reserving decoding memory. Each takes a few hundred bytes
+/// when decoded.
 pub const THINGS_NAMED: usize = 4_000;
 
-/// So many things a request may name on a node with so much memory. Each takes up to 500 bytes when it is read and answered, and all of
-/// them an eighth of that memory. It is four times the partitions that the node can have; the least is for acknowledgements, of which
-/// each record may have one.
+/// Returns the maximum number of array elements in a request on a node with `memory_bytes` of memory.
+///
+/// An element takes up to 500 bytes to process, so one request uses at most an eighth of the memory. The result is four
+/// times the node's partition limit. The minimum allows for share acknowledgements, which can have one element per
+/// record.
 pub fn request_elements(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 4096).max(1 << 16)
 }
 
-/// An answer that waits for its memory is in no account up to this size.
+/// Responses up to this many bytes are not charged to any budget while they wait for response memory.
 pub const TINY_ANSWER: usize = 4 << 10;
 
-/// A request larger than this waits for memory with its like only: who announces many large requests and never
-/// sends them must not hold up the others. Above any request with a batch of the default size.
+/// Requests above this many bytes use a separate memory class, so that clients that start large requests and never
+/// finish them cannot block others. Larger than any request with one batch of the default maximum size.
 pub const LARGE_REQUEST: usize = 2 << 20;
 
-/// How often connections are looked at for idleness and stalls.
+/// Interval between checks for idle and stalled connections.
 pub const JANITOR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it is said that connections cannot be accepted.
+/// Minimum interval between warnings that connections cannot be accepted.
 pub const COMPLAINTS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a core says that it is alive and shows its states: a watcher looks every few seconds, and an idle core
-/// should sleep.
+/// How often a core publishes its liveness and gauges. Scrapes come every few seconds, and an idle core should mostly
+/// sleep.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a core may be silent before `/live` says that it hangs: no request may keep a core so long.
+/// How long a core may go without a heartbeat before `/live` reports it as stalled. No request may occupy a core for
+/// this long.
 pub const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The longest request to the metrics' port that is read, in bytes: what browsers send is some hundred.
+/// Maximum size of an HTTP request to the metrics endpoint, in bytes. Browsers send a few hundred.
 pub const METRICS_REQUEST_BYTES: usize = 8 << 10;
 
-/// Header lines of one that are read.
+/// Maximum number of headers in an HTTP request to the metrics endpoint.
 pub const METRICS_HEADERS: usize = 64;
 
-/// Such requests that are served at the same time.
+/// Maximum number of concurrent requests to the metrics endpoint.
 pub const METRICS_AT_ONCE: usize = 32;
 
-/// How long such a request, and how long its answer, may take.
+/// Timeout for reading a metrics request, and again for writing its response.
 pub const METRICS_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Lines of the log that may wait for who reads it; each has some hundred bytes.
+/// Maximum number of log lines queued for output. Each takes a few hundred bytes.
 pub const LOG_LINES: usize = 1024;
 
-/// How long the end of the process waits until its last lines are written.
+/// How long the process waits at exit for queued log lines to be written.
 pub const LOG_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Connections that are served however few descriptors there are.
+/// Number of connections that are allowed however low the file descriptor limit is.
 pub const LEAST_CONNECTIONS: usize = 16;
 
-/// How long the acceptor pauses when `max.connections` are open, or when accepting fails (for want of file
-/// descriptors, say).
+/// How long the acceptor pauses at the connection limit or after a failed accept, such as when out of file descriptors.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Producer ids that a core takes from the controller at a time, as in Kafka.
+/// Number of producer ids that a core allocates from the controller at a time, as in Kafka.
 pub const PRODUCER_ID_BLOCK: i32 = 1000;
 
-/// A fetch session unused for this long gives way to any other, as in Kafka.
+/// Idle time after which a fetch session may be evicted by any new session, as in Kafka.
 pub const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
 
-/// The longest that a client is told to be silent for what it used above its quota: what is silent for longer
-/// is idle anyway (`connections.max.idle.ms` by default).
+/// Maximum throttle time for a quota violation. Equal to the default `connections.max.idle.ms`, beyond which a client
+/// counts as idle anyway.
 pub const LONGEST_THROTTLE: Duration = Duration::from_secs(600);
 
-/// Accounts of use that are kept before those not in use are dropped: client ids are the clients' choice.
+/// Number of quota usage entries above which idle ones are dropped. Clients choose their ids, so the count would
+/// otherwise be unlimited.
 pub const QUOTA_ACCOUNTS: usize = 10_000;
 
-/// What an account of use takes, in bytes, by estimate: the names of its holder, and its windows.
+/// Estimated size of one quota usage entry in bytes, including its names and sample windows.
 const QUOTA_ACCOUNT_BYTES: u64 = 1 << 10;
 
-/// How many accounts of a kind a broker with so much memory keeps: a 32nd of it, and no more than can be looked through in the
-/// time of a request.
+/// Returns the maximum number of usage entries per quota type. They may take 1/32 of `memory_bytes`, capped so that a
+/// full scan takes no longer than a request.
 pub fn most_quota_accounts(memory_bytes: u64) -> usize {
     (memory_bytes / 32 / QUOTA_ACCOUNT_BYTES).clamp(1_000, 100_000) as usize
 }
 
-/// Addresses whose rate of new connections is known, at most: some 300 bytes each, by estimate.
+/// Maximum number of IP addresses whose connection rate is tracked. Each takes about 300 bytes.
 pub const CONNECTION_RATES: usize = 20_000;
 
-/// Connections above the rate of their address that are held until they are closed, or an eighth of all that there may
-/// be; further ones are closed at once.
+/// Maximum number of connections over their IP's rate quota that are closed after a delay, further capped at an eighth
+/// of the connection limit. Any others are closed immediately.
 pub const HELD_CONNECTIONS: usize = 1_000;
 
-/// How long a client may make the broker wait for deleted records to be on stable storage.
+/// Upper limit on the time a DeleteRecords request waits for the deletion to become durable.
 pub const LONGEST_DELETE: Duration = Duration::from_secs(600);
 
-/// How long a Produce may wait for room and for the leader's own flush, whatever the client says: what waits holds memory
-/// that others need. It is `request.timeout.ms` of clients by default.
+/// Upper limit on the time a Produce waits for backpressure and the leader's flush, because a waiting request holds
+/// memory. Equal to the clients' default `request.timeout.ms`.
 pub const LONGEST_FLUSH_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a Produce or DeleteRecords may wait for the leader's own flush, if the client gives it less. A flush takes
-/// milliseconds; of a disk that stalls for longer than this the client is told.
+/// Lower limit on the timeout of Produce and DeleteRecords, to allow for the leader's flush. A flush normally takes
+/// milliseconds; a longer disk stall is reported to the client.
 pub const LEAST_FLUSH_WAIT: Duration = Duration::from_secs(5);
 
-/// Metadata waits so long at most for a failover that is under way. A client asks as soon as it has lost its leader; told the dead one, it
-/// asks again up to a second later.
+/// Maximum time a Metadata request waits for a failover in progress. A client refreshes metadata as soon as it loses
+/// its leader, and if it gets the dead leader back it waits up to a second to retry.
 pub const METADATA_HOLD: Duration = Duration::from_millis(300);
 
-/// What a handshake of TLS or an exchange of SASL may hold, in bytes: rustls takes messages of up to 64 KiB, and no mechanism has longer tokens.
+/// Memory allowed per TLS handshake or SASL exchange, in bytes. rustls accepts messages of up to 64 KiB, and no SASL
+/// mechanism has larger tokens.
 pub const SEAT_BYTES: usize = 64 << 10;
 
-/// So many of them are under way on a core with so much memory: a sixteenth of it, and no more than it finishes in a second or two.
+/// Returns how many connections may be authenticating at once on a core with `memory_bytes` of memory. They may take
+/// 1/16 of it, capped at the number a core can complete in a second or two.
 pub fn seats(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 16 / SEAT_BYTES).clamp(SEATS_OF_ANY_ADDRESS, 1024)
 }
 
-/// How long one of them keeps its seat while others wait: some round trips around the world, behind a thousand other handshakes.
+/// How long a connection may keep its handshake slot while others wait. Allows for several intercontinental round trips
+/// while queued behind a thousand other handshakes.
 pub const SEAT_GRACE: Duration = Duration::from_secs(2);
 
-/// An address may have so many seats more than another one that waits.
+/// How many more handshake slots one IP address may hold than another address that is waiting for a slot.
 pub const SEATS_OF_ANY_ADDRESS: usize = 8;
 
-/// How often the lobby is looked at while anybody is in it.
+/// Interval between checks of the unauthenticated connections, while there are any.
 pub const LOBBY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most certificates that a client may show, and their bytes. Chains have two or three, of one or two KiB each.
+/// Maximum number of certificates in a client's chain. Typical chains have two or three.
 pub const CERTIFICATES: usize = 10;
 
-/// See [`CERTIFICATES`].
+/// Maximum total size of a client's certificate chain in bytes. A typical certificate takes 1 to 2 KiB. See also
+/// [`MAX_CHAIN_CERTIFICATES`].
 pub const CERTIFICATES_BYTES: usize = 16 << 10;
 
-/// Between two re-authentications of a connection, as in Kafka.
+/// Minimum interval between re-authentications on a connection, as in Kafka.
 pub const REAUTHENTICATION_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the end of a connection waits for its client to take TLS's last word.
+/// How long a closing connection waits to send the TLS `close_notify` alert.
 pub const GOODBYE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How often the files of keys and certificates are read again.
+/// Interval between reloads of the key and certificate files.
 pub const STORES_INTERVAL: Duration = Duration::from_secs(10);
 
-/// From so many days before the end of a certificate the log tells of it, once a day.
+/// Number of days before a certificate expires from which a daily warning is logged.
 pub const EXPIRY_WARNING_DAYS: i64 = 14;
 
-/// How long a start waits for the keys that sign tokens. Clients of other mechanisms do not need them.
+/// How long startup waits for the OAuth signing keys (JWKS). Kept short, because other SASL mechanisms do not need
+/// them.
 pub const JWKS_AT_START: Duration = Duration::from_secs(2);
 
-/// The least time between two fetches of the keys that sign tokens.
+/// Minimum interval between fetches of the OAuth signing keys (JWKS).
 pub const JWKS_PAUSE: Duration = Duration::from_secs(1);
 
-/// Lines of the audit that a core writes in a second, of failures and of denials each.
+/// Maximum audit lines per core per second, counted separately for authentication failures and for denials.
 pub const AUDIT_LINES_A_SECOND: u32 = 100;
 
-/// Lines of the audit that may wait for who reads it.
+/// Maximum number of audit lines queued for output.
 pub const AUDIT_LINES: usize = 1024;
 
-/// How much of a name or a reason stands in one, in bytes.
+/// Maximum length of a name or reason in an audit line, in bytes.
 pub const AUDIT_TEXT_BYTES: usize = 512;
 
-/// How much of a list does.
+/// Maximum length of a list of items in an audit line, in bytes.
 pub const AUDIT_LIST_BYTES: usize = 8 << 10;
 
-/// Lines that tell of one request's changes.
+/// Maximum number of audit lines for the changes of one request.
 pub const AUDIT_LINES_OF_REQUEST: usize = 512;
 
-/// So many items of a change that was refused are named in the audit.
+/// Maximum number of items listed in the audit line of a rejected change.
 pub const AUDIT_REFUSED_ITEMS: usize = 3;
 
-/// Decisions of the ACLs that a core remembers, each for one connection and one topic.
+/// Number of entries in a core's authorization cache. Each covers one connection, topic and operation.
 pub const DECISIONS: usize = 4096;

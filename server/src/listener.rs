@@ -1,7 +1,7 @@
-//! Accepts connections on core 0 and deals them out to the shards' cores in turn.
+//! Accepts connections on core 0 and distributes them round-robin to the serving cores, without reading from them.
 //!
-//! The invariant: a connection is counted from its acceptance until its end, and no more than
-//! `max.connections` are, but for one at each further listener; further ones wait in the kernel's queue. It reads nothing from them.
+//! Invariant: a connection is counted from accept until close. The count exceeds `max.connections` by at most one per
+//! additional listener; further clients wait in the kernel's backlog.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,10 +21,10 @@ use crate::limits;
 use crate::quota::{ConnectionRates, Windows};
 use crate::security::listener::ListenerConfig;
 
-/// Listens. Who connects waits in the kernel's queue until [`accept`].
+/// Binds a listener's socket. Clients wait in the kernel's backlog until [`accept`] runs.
 ///
 /// # Errors
-/// The sentence that says why it cannot listen there.
+/// A message that explains why the address cannot be bound.
 pub async fn listen(broker: &Broker, config: &ListenerConfig) -> Result<Listener, String> {
     let flag = if config.endpoint_type == EndpointType::Broker { "--listen" } else { "--controller-listen" };
     broker.io().listen(config.address).await.map_err(|error| cannot_listen(config.address, flag, &error))
@@ -33,7 +33,7 @@ pub async fn listen(broker: &Broker, config: &ListenerConfig) -> Result<Listener
 fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => format!(
-            "Port {} of {} is in use by another process; stop that one, or choose another with {flag}.",
+            "Port {} of {} is in use by another process; stop that process, or choose another port with {flag}.",
             address.port(),
             address.ip()
         ),
@@ -41,13 +41,13 @@ fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
             format!("{} is not an address of this machine; choose another with {flag}.", address.ip())
         }
         io::ErrorKind::PermissionDenied => {
-            format!("This process may not listen on port {}; choose one from 1024 on with {flag}.", address.port())
+            format!("This process may not listen on port {}; choose a port of 1024 or higher with {flag}.", address.port())
         }
         _ => format!("Cannot listen on {address}: {error}."),
     }
 }
 
-/// Accepts connections for the listener with that place among the node's, until the node stops.
+/// Accepts connections on the node's listener number `index` until the node stops.
 pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
     let name = broker.config.security.listeners[place].config.name();
     let mut next = 0;
@@ -72,9 +72,9 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
                 }
             }
             Some(Err(error)) => {
-                // For want of descriptors or memory, say: those who connect wait in the kernel's queue.
+                // Typically out of file descriptors or memory. New clients wait in the kernel's backlog.
                 complaints
-                    .say(broker.io().now(), || format!("connections cannot be accepted now, new ones wait: {error}"));
+                    .say(broker.io().now(), || format!("cannot accept connections; new clients wait while the broker retries: {error}"));
                 broker.io().stats().connections.refused.resources.add(1);
                 broker.io().sleep(limits::ACCEPT_PAUSE).await;
             }
@@ -82,7 +82,7 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
     }
 }
 
-/// Holds back addresses that connect too often (`connection_creation_rate`), and all of them together
+/// Enforces the per-IP connection limit, the per-IP rate quota (`connection_creation_rate`) and the overall rate limit
 /// (`max.connection.creation.rate`).
 struct Gate {
     rates: ConnectionRates,
@@ -96,8 +96,8 @@ impl Gate {
         Gate { rates: ConnectionRates::default(), windows }
     }
 
-    /// The connection, unless its address has too many, or has had too many of late: then it is closed, the latter only after the time in
-    /// which a new one would be too many again, or a window.
+    /// Returns the stream if its IP address is within its limits. A connection over the count limit is closed
+    /// immediately. One over the rate quota is closed after the throttle time, capped at one quota window.
     fn admit(&mut self, broker: &Rc<Broker>, stream: Stream, peer: SocketAddr) -> Option<Stream> {
         let ip = peer.ip().to_canonical();
         if addresses(broker).get(&ip).copied().unwrap_or(0)
@@ -109,7 +109,7 @@ impl Gate {
         let bound = quotas::connection_rate(&broker.image().quotas, ip);
         let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, bound) else { return Some(stream) };
         broker.io().stats().connections.refused.rate.add(1);
-        // They have descriptors, and so count as connections.
+        // Throttled connections hold file descriptors, so they count against the connection limit.
         let shared = &broker.config.shared;
         if shared.held_back.load(Ordering::Relaxed) < limits::HELD_CONNECTIONS.min(broker.max_connections() / 8) {
             for count in [&shared.held_back, &shared.connections] {
@@ -127,19 +127,19 @@ impl Gate {
         None
     }
 
-    /// How long to wait before the next connection is accepted.
+    /// Returns how long to wait before the next accept, to honour `max.connection.creation.rate`.
     fn pause(&mut self, broker: &Broker, listener: &str) -> Duration {
         let image = broker.image();
         let bound = image.broker_values(broker.settings()).listener_bound(listener, "max.connection.creation.rate");
         if bound >= i64::from(i32::MAX) {
             return Duration::ZERO;
         }
-        // As Kafka: no longer than a window, so that a bound that is raised acts soon.
+        // As in Kafka, pause for at most one window, so that raising the limit takes effect quickly.
         self.rates.pause(broker.io().now(), self.windows, bound as f64).min(self.windows.length)
     }
 }
 
-/// What is said of connections that must wait: one line a minute at most.
+/// Limits warnings about delayed connections to one per minute.
 #[derive(Default)]
 struct Complaints {
     said: Option<Instant>,
@@ -171,7 +171,8 @@ async fn wait_for_room(broker: &Broker, place: usize, complaints: &mut Complaint
     if full() {
         let most = broker.max_connections().min(own());
         complaints.say(broker.io().now(), || {
-            format!("all {most} connections are in use (max.connections, or what descriptors, memory and cores there are), new ones wait")
+            format!("all {most} connections are in use; new clients wait. The limit is max.connections, or lower if \
+                 file descriptors, memory or cores do not allow that many")
         });
     }
     while full() && !broker.is_stopping() {
@@ -180,7 +181,7 @@ async fn wait_for_room(broker: &Broker, place: usize, complaints: &mut Complaint
 }
 
 fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
-    let stream = stream.detach().expect("nobody else has the stream yet");
+    let stream = stream.detach().expect("a newly accepted stream has no other references");
     broker.config.shared.connections.fetch_add(1, Ordering::Relaxed);
     broker.config.security.listeners[accepted.listener].connections.fetch_add(1, Ordering::Relaxed);
     *addresses(broker).entry(accepted.peer.ip().to_canonical()).or_default() += 1;
@@ -188,12 +189,12 @@ fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
     broker.core.hand_over(core, stream, accepted);
 }
 
-/// A connection that was dealt out has ended.
+/// Removes a closed connection from the node, listener and per-IP counts.
 pub fn on_end(broker: &Broker, accepted: Accepted) {
     broker.config.shared.connections.fetch_sub(1, Ordering::Relaxed);
     broker.config.security.listeners[accepted.listener].connections.fetch_sub(1, Ordering::Relaxed);
     let (mut addresses, ip) = (addresses(broker), accepted.peer.ip().to_canonical());
-    let count = addresses.get_mut(&ip).expect("it was counted");
+    let count = addresses.get_mut(&ip).expect("the connection's address was counted on accept");
     *count -= 1;
     if *count == 0 {
         addresses.remove(&ip);
@@ -201,7 +202,7 @@ pub fn on_end(broker: &Broker, accepted: Accepted) {
 }
 
 fn addresses(broker: &Broker) -> MutexGuard<'_, BTreeMap<IpAddr, i64>> {
-    broker.config.shared.addresses.lock().expect("no holder of the lock panics")
+    broker.config.shared.addresses.lock().expect("the connection count lock is not poisoned")
 }
 
 #[cfg(test)]

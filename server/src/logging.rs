@@ -1,8 +1,8 @@
-//! What the broker says of itself, on standard error; and where its audit goes.
+//! Output of the broker's log (standard error) and of the audit log.
 //!
-//! A thread of its own writes there, because who reads may stand still or be gone, and the disk behind a file may be full.
-//! The invariant: saying something costs a core the memory of a line. When [`LOG_LINES`] wait to be written the next ones
-//! are lost and counted, and so is what cannot be written at all.
+//! Dedicated threads do the writing, because a pipe's reader may stall or exit and a disk may fill up. Invariant:
+//! logging never blocks a core, and costs it only the memory for the line. While [`LOG_QUEUE_LINES`] lines are queued,
+//! further lines are dropped and counted. Lines whose write fails are also lost.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -17,52 +17,52 @@ use tracing_subscriber::EnvFilter;
 
 use crate::limits::{AUDIT_LINES, LOG_LINES, LOG_PATIENCE};
 
-/// The variable that names the levels, such as `debug` or `corelog=trace,info`; `info` if it is unset.
+/// Environment variable with the log filter, such as `debug` or `corelog=trace,info`. The default is `info`.
 const LEVELS: &str = "CORELOG_LOG";
 
-/// What the thread that writes is sent.
+/// A message to the log writer thread.
 enum Said {
     Line(Vec<u8>),
-    /// Whoever waits for all before it to be written.
+    /// Requests a confirmation once all earlier lines are written.
     All(Sender<()>),
 }
 
-/// Unset if there is no thread: then who says something writes it.
+/// Channel to the log writer thread. If unset, there is no such thread and callers write directly.
 static SAID: OnceLock<Sender<Said>> = OnceLock::new();
-/// Where the lines of the audit are sent, and what answers an empty one when all before it are written.
+/// Channel to the audit writer thread, and the receiver of its flush confirmations. An empty line requests a flush.
 static AUDIT: Mutex<Option<(SyncSender<String>, Receiver<()>)>> = Mutex::new(None);
-/// Lines that are not written yet.
+/// Number of log lines queued but not yet written.
 static WAITING: AtomicUsize = AtomicUsize::new(0);
-/// Lines that were lost since the last that was written.
+/// Number of log lines dropped since the last one was written.
 static LOST: AtomicUsize = AtomicUsize::new(0);
 
-/// Has all that is traced written to standard error from now on.
+/// Installs the `tracing` subscriber and starts the thread that writes to standard error.
 ///
 /// # Errors
-/// The sentence that says what is wrong with the levels.
+/// If `CORELOG_LOG` is not a valid filter.
 pub fn start() -> Result<(), String> {
     let levels = std::env::var(LEVELS).unwrap_or_else(|_| "info".to_owned());
     let filter = EnvFilter::try_new(&levels)
-        .map_err(|error| format!("{LEVELS}={levels} names no levels ({error}). Try debug, or corelog=trace,info."))?;
+        .map_err(|error| format!("{LEVELS}={levels} is not a valid log filter ({error}). Try debug, or corelog=trace,info."))?;
     let (sender, said) = channel();
     if uring::spawn_beside("log", None, move || write(&said)).is_ok() {
-        assert!(SAID.set(sender).is_ok(), "logging starts once");
+        assert!(SAID.set(sender).is_ok(), "logging is started only once");
     }
     let ansi = io::IsTerminal::is_terminal(&io::stderr());
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Lines).with_ansi(ansi).init();
     Ok(())
 }
 
-/// Has what is sent written to the end of that file, or for `-` to standard output.
+/// Starts the thread that appends audit lines to `path` (`-` for standard output) and returns its channel.
 ///
 /// # Errors
-/// The sentence that says why it cannot.
+/// If the file cannot be opened or the thread cannot be started.
 pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
     let (path, (sender, lines)) = (path.to_owned(), sync_channel::<String>(AUDIT_LINES));
-    let cannot = |error| format!("The audit cannot be written to {}: {error}. See --audit-log.", path.display());
+    let cannot = |error| format!("Cannot write the audit log to {}: {error}. See --audit-log.", path.display());
     let mut file = (path != Path::new("-")).then(|| open_audit(&path)).transpose().map_err(cannot)?;
     let (of_thread, (is_through, through)) = (path.clone(), channel());
-    *AUDIT.lock().expect("no holder of the lock panics") = Some((sender.clone(), through));
+    *AUDIT.lock().expect("the audit channel lock is not poisoned") = Some((sender.clone(), through));
     let write = move || {
         let mut has_failed = false;
         for line in lines {
@@ -70,7 +70,7 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
                 let _ = is_through.send(());
                 continue;
             }
-            // Who rotates it has moved it away, and may have made another.
+            // Reopen the path if log rotation has moved the file.
             if let Some(file) = file.as_mut().filter(|file| !is_at(file, &of_thread))
                 && let Ok(new) = open_audit(&of_thread)
             {
@@ -80,7 +80,7 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
                 .as_mut()
                 .map_or_else(|| io::stdout().write_all(line.as_bytes()), |file| file.write_all(line.as_bytes()));
             if let (false, Err(error)) = (std::mem::replace(&mut has_failed, written.is_err()), written) {
-                tracing::error!("lines of the audit are lost: {error}");
+                tracing::error!("cannot write to the audit log; entries are lost until writes succeed again: {error}");
             }
         }
     };
@@ -96,12 +96,13 @@ fn is_at(file: &File, path: &Path) -> bool {
     own == there
 }
 
-/// Says why the process ends, however much waits, and waits until the audit and the log are written, each for [`LOG_PATIENCE`] at most.
+/// Logs `exit_message` even if the queue is full, then flushes the audit log and the log. Waits at most
+/// [`LOG_FLUSH_TIMEOUT`] for each.
 pub fn finish(last_words: Option<&str>) {
     if let Some(words) = last_words {
         say(format!("corelog: {words}\n").into_bytes());
     }
-    if let Some((lines, through)) = AUDIT.lock().expect("no holder of the lock panics").take() {
+    if let Some((lines, through)) = AUDIT.lock().expect("the audit channel lock is not poisoned").take() {
         drop(lines.try_send(String::new()));
         let _ = through.recv_timeout(LOG_PATIENCE);
     }
@@ -112,7 +113,7 @@ pub fn finish(last_words: Option<&str>) {
     }
 }
 
-/// Never waits for who reads, but where there is no thread to write for it.
+/// Queues a line without blocking, or writes it directly if there is no writer thread.
 fn say(line: Vec<u8>) {
     match SAID.get() {
         Some(said) => {
@@ -123,7 +124,7 @@ fn say(line: Vec<u8>) {
     }
 }
 
-/// The thread that may stand still.
+/// Main loop of the log writer thread, which may block on standard error.
 fn write(said: &Receiver<Said>) {
     let mut stderr = io::stderr();
     for said in said {
@@ -131,7 +132,8 @@ fn write(said: &Receiver<Said>) {
             Said::Line(line) => {
                 let lost = LOST.swap(0, Ordering::Relaxed);
                 if lost > 0 {
-                    drop(writeln!(stderr, "corelog: {lost} lines are missing here: they were not taken in time."));
+                    drop(writeln!(stderr, "corelog: {lost} log lines are missing here; they were dropped because standard error \
+                         was not read fast enough."));
                 }
                 drop(stderr.write_all(&line));
                 WAITING.fetch_sub(1, Ordering::Relaxed);
@@ -141,7 +143,7 @@ fn write(said: &Receiver<Said>) {
     }
 }
 
-/// What a line is written to: each call holds a whole one.
+/// The `Write` adapter for `tracing`. Each `write` call carries one whole line.
 struct Lines;
 
 impl Write for Lines {

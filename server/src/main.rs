@@ -1,6 +1,6 @@
-//! `corelog`: reads its settings, plans its cores, and runs a broker on them.
+//! The `corelog` binary: parses the settings, assigns the cores and runs the broker or a subcommand.
 //!
-//! The only place that chooses the production backend. Everything after the start is in the library.
+//! This is the only place that selects the broker's production I/O backend. Everything after startup is in the library.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -29,12 +29,12 @@ use engine::node::{Message, NodeConfig, node_mailboxes};
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Memory if there is no telling how much the machine has.
+/// Assumed machine memory in bytes, if the real amount cannot be determined.
 const FALLBACK_MEMORY: u64 = 2 << 30;
-/// Memory of each shard by default, half of it the tail's cache. Consumers that keep up need far less, those that
-/// do not read whole runs from the disk; more would be cleared page by page for nothing.
+/// Default memory per shard in bytes, half of it for the tail cache. More would be wasted: consumers that keep up need
+/// far less, and lagging ones read from disk anyway.
 const MEMORY_PER_SHARD: u64 = 1 << 30;
-/// Journal of each shard by default: a start after kill -9 reads some three of its eight files, in a fraction of a
+/// Default journal size per shard in bytes. Crash recovery reads about three of its eight files, in a fraction of a
 /// second.
 const JOURNAL_PER_SHARD: u64 = 256 << 20;
 
@@ -68,7 +68,7 @@ fn run(settings: &Settings) -> Result<(), String> {
     allocator::bound(config.node.memory_bytes);
     if let Some(listener) = http::listen(settings.metrics)? {
         http::serve(listener, config.clone(), &plan)
-            .map_err(|error| format!("There is no thread for metrics: {error}."))?;
+            .map_err(|error| format!("Cannot start the metrics thread: {error}."))?;
     }
     let mailboxes = node_mailboxes(&config.node).into_iter().map(Some).collect();
     let node = Arc::new(Node { config, plan: plan.clone(), mailboxes: Mutex::new(mailboxes) });
@@ -77,7 +77,7 @@ fn run(settings: &Settings) -> Result<(), String> {
 }
 
 fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
-    // A node that is no broker has the memory of one shard.
+    // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
         Some(bytes) => bearable_memory(bytes, shards, memory().unwrap_or(u64::MAX))?,
@@ -127,14 +127,16 @@ fn security(settings: &Settings, of_broker: &BrokerSettings) -> Result<Security,
     Ok(security)
 }
 
-/// The broker makes its own directories 0700. One that was there is the operator's, and may be a mount point.
+/// Warns if a data directory is world-writable. The broker creates directories with mode 0700, but does not change an
+/// existing one, which may be a mount point.
 fn warn_if_open(dir: &Path) {
     if dir.metadata().is_ok_and(|it| it.mode() & 0o002 != 0) {
-        tracing::warn!("every user of this machine can replace what is in {0}; chmod 700 {0}", dir.display());
+        tracing::warn!("the data directory {0} is world-writable, so any local user can replace its files; run chmod 700 {0}", dir.display());
     }
 }
 
-/// The shards spin as asked for; the metadata never does where it would take the time from a shard.
+/// Returns the thread specifications of the shards and the metadata thread. The metadata thread does not busy-poll if
+/// it shares a CPU with a shard.
 fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
     let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), Some(*cpu), spin);
     let metadata_spin = if plan.metadata_shares() { Duration::ZERO } else { spin };
@@ -142,18 +144,18 @@ fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
     plan.shards.iter().enumerate().map(shard).chain([metadata]).collect()
 }
 
-/// What the cores' threads are given.
+/// Startup state shared by the core threads.
 struct Node {
     config: Arc<BrokerConfig>,
     plan: CorePlan,
-    /// Each core takes its own end.
+    /// One mailbox per core, which that core takes at startup.
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
 }
 
 impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
-        let mailbox = self.mailboxes.lock().expect("no holder of the lock panics")[io.core()].take();
-        let mailbox = mailbox.expect("a core runs once");
+        let mailbox = self.mailboxes.lock().expect("the mailbox lock is not poisoned")[io.core()].take();
+        let mailbox = mailbox.expect("each core takes its mailbox only once");
         let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
             let shown = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| match listener
                 .config
@@ -171,15 +173,15 @@ impl Node {
     }
 }
 
-/// Ends the process with the first core that has ended.
+/// Exits the process as soon as the first core finishes.
 fn end(outcome: Result<(), run::Failure>) {
     match outcome {
-        // The other cores have nothing left to do: all is on stable storage.
+        // All data is durable, so the other cores have nothing left to do.
         Ok(()) => {
             logging::finish(None);
             std::process::exit(0)
         }
-        // All cores learn of it, and one tells: the first, as the process ends with it.
+        // Every core sees the failure. The first one reports it and exits.
         Err(error) => SAID.call_once(|| {
             logging::finish(Some(&sentence(&error.to_string())));
             std::process::exit(1)
@@ -187,7 +189,7 @@ fn end(outcome: Result<(), run::Failure>) {
     }
 }
 
-/// Whether the reason of the end has been told.
+/// Ensures that a fatal error is reported only once.
 static SAID: Once = Once::new();
 
 fn sentence(text: &str) -> String {
@@ -195,8 +197,8 @@ fn sentence(text: &str) -> String {
     if text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
 }
 
-/// What this process may use: the machine's memory, or the least that one of its control groups has.
-#[expect(clippy::disallowed_methods, reason = "the machine is asked before there is a core with an Io")]
+/// Returns the memory available to the process in bytes: the minimum of the machine's memory and all cgroup limits.
+#[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
 fn memory() -> Option<u64> {
     let read = |path: &Path| std::fs::read(path).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let total = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -208,8 +210,8 @@ fn memory() -> Option<u64> {
     total.into_iter().chain(groups).min()
 }
 
-/// The files that bound the memory of a process, by its `/proc/self/cgroup`: those of its groups and of all above them, of
-/// both versions. What a container sees of its own group may be the root alone.
+/// Returns the paths of the memory limit files (cgroup v1 and v2) for the groups listed in `/proc/self/cgroup` and all
+/// their ancestors. Inside a container, only the root may be visible.
 fn memory_limits(groups: &str) -> Vec<PathBuf> {
     let limits = |line: &str| {
         let mut fields = line.splitn(3, ':').skip(1);

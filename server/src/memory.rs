@@ -1,6 +1,6 @@
-//! Waits for the memory of answers.
+//! Reserves memory for responses, waiting for it if necessary.
 //!
-//! The invariant: nobody waits for memory whom no answer reaches.
+//! Invariant: a wait for memory ends when the client disconnects.
 
 use std::pin::pin;
 
@@ -12,10 +12,11 @@ use crate::call::{Answer, HangUp, reserve_now};
 use crate::client::{Client, Presence};
 use crate::limits;
 
-/// `held` with memory for `more` bytes of an answer. Those who do not read theirs make room.
+/// Grows `reservation` by `more` bytes and returns it. While waiting, triggers the eviction of clients that do not read
+/// their responses.
 ///
 /// # Errors
-/// If the client is gone before.
+/// If the client disconnects first.
 pub async fn wait_for_memory(
     broker: &Broker,
     client: &Client,
@@ -46,12 +47,13 @@ pub async fn wait_for_memory(
     Ok(held)
 }
 
-/// The answer with memory for all of it, or none if the client is gone before.
+/// Waits until memory is reserved for the whole response. If the client disconnects first, returns an empty response
+/// that closes the connection.
 pub async fn with_memory(broker: &Broker, client: &Client, answer: Answer) -> Answer {
     match reserve_now(broker.core.accounts(), answer) {
         Ok(answer) => answer,
         Err(mut answer) => {
-            let held = answer.held.take().expect("it has a reservation");
+            let held = answer.held.take().expect("a failed attempt to reserve leaves a reservation on the response");
             let more = answer.memory - held.bytes();
             let held = wait_for_memory(broker, client, held, more).await;
             held.map_or_else(|_| Answer::hang_up(), |held| Answer { held: Some(held), meanwhile: None, ..answer })
@@ -59,8 +61,10 @@ pub async fn with_memory(broker: &Broker, client: &Client, answer: Answer) -> An
     }
 }
 
-/// An answer that was made before anybody knew its size, as it may lie until it is written. Without any memory it goes with its connection:
-/// a request of a few bytes has an assignment of a megabyte, as often as it is sent.
+/// Reserves interim memory for a response that was built before its size was known, to cover it until it is written.
+///
+/// If there is no memory, drops the response and closes the connection. Otherwise a client could pile up a megabyte of
+/// group assignment for every tiny request it sends.
 pub fn until_written(broker: &Broker, answer: Answer) -> Answer {
     let missing = answer.memory.saturating_sub(answer.held.as_ref().map_or(0, Reservation::bytes));
     if missing <= limits::TINY_ANSWER {
@@ -80,7 +84,8 @@ pub fn until_written(broker: &Broker, answer: Answer) -> Answer {
     }
 }
 
-/// Whether others need memory of that class of answers. Nobody can wait for that of [`until_written`]: room is made before it is full.
+/// Returns true if response memory of `class` is short enough to justify evictions. [`reserve_interim`] cannot wait, so
+/// its class counts as scarce once it is more than half full.
 pub fn is_scarce(accounts: &Accounts, class: Class) -> bool {
     match class {
         Class::AnswersWaiting => accounts.used(class) > accounts.limit(class) / 2,

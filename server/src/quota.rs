@@ -1,9 +1,10 @@
-//! How much clients use, and how long they are told to be silent when that is too much (KIP-13, KIP-219).
+//! Client quotas: usage tracking and throttle times (KIP-13, KIP-219).
 //!
-//! The cores share the account, for a client's connections lie on several: a lock, but only clients under a
-//! quota ever touch it, and never across an await. The invariant: a client under a bound gets, over the
-//! windows, no more than the bound; what it did too much is answered at once, and then its connection is not
-//! read from until the time that the answer names is over. It knows no messages.
+//! A client's connections may be on several cores, so usage is shared under a lock. Only clients with a quota take the
+//! lock, and never across an await.
+//!
+//! Invariant: a client's rate, averaged over the sample windows, does not exceed its quota. A request over the quota
+//! gets its response immediately, and the connection is then muted for the throttle time in that response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,16 +21,16 @@ use engine::stats::CoreStats;
 use crate::client::Client;
 use crate::limits;
 
-/// What is bounded.
+/// The resource that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Bytes of Produce requests.
     Produce,
-    /// Bytes of Fetch answers.
+    /// Bytes of Fetch responses.
     Fetch,
-    /// Percent of one core's time.
+    /// Request processing time, as a percentage of one core.
     Request,
-    /// Partitions made or removed.
+    /// Partitions created or deleted.
     Mutation,
 }
 
@@ -44,17 +45,17 @@ impl Kind {
     }
 }
 
-/// How use is measured: over some windows, of some length each.
+/// The sample windows over which usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Windows {
-    /// How many; at least 1.
+    /// Number of windows; at least 1.
     pub count: usize,
-    /// How long each is.
+    /// Duration of each window.
     pub length: Duration,
 }
 
 impl Windows {
-    /// Those of the configs `<prefix>.window.num` and `<prefix>.window.size.seconds`.
+    /// Reads the configs `<prefix>.window.num` and `<prefix>.window.size.seconds`.
     pub fn new(values: &BrokerValues<'_>, prefix: &str) -> Windows {
         let number = |what: &str| u64::try_from(values.number(&format!("{prefix}.window.{what}"))).unwrap_or(1);
         Windows {
@@ -67,16 +68,16 @@ impl Windows {
         self.length.saturating_mul(u32::try_from(self.count).unwrap_or(u32::MAX))
     }
 
-    /// The span over which a use is spread at least: all windows but the one that has just begun.
+    /// Returns the minimum time over which usage is averaged: all windows except the current one, and at least one.
     fn full(self) -> Duration {
         self.all().saturating_sub(self.length).max(self.length)
     }
 }
 
-/// A rate over windows (`Rate` over `SampledStat`).
+/// A rate measured over sample windows (Kafka's `Rate` over `SampledStat`).
 #[derive(Debug, Default)]
 pub struct Rate {
-    /// When each window began, and what was used in it.
+    /// The start time and usage of each window, oldest first.
     samples: VecDeque<(Instant, f64)>,
 }
 
@@ -87,7 +88,7 @@ impl Rate {
         }
     }
 
-    /// Adds a use.
+    /// Adds `amount` to the current window, starting a new window if needed.
     pub fn record(&mut self, now: Instant, windows: Windows, amount: f64) {
         self.forget_old(now, windows);
         match self.samples.back_mut() {
@@ -96,7 +97,7 @@ impl Rate {
         }
     }
 
-    /// How long to be silent until the rate is `bound` in a second again; zero if it is not above.
+    /// Returns the throttle time that brings the rate down to `limit` per second, or zero if it is within the limit.
     pub fn throttle(&mut self, now: Instant, windows: Windows, bound: f64) -> Duration {
         self.forget_old(now, windows);
         let Some((oldest, _)) = self.samples.front() else { return Duration::ZERO };
@@ -114,7 +115,7 @@ impl Rate {
     }
 }
 
-/// A bucket that fills with the bound's rate and holds what all windows allow (KIP-599).
+/// A token bucket that refills at the quota rate and holds the allowance of all windows (KIP-599).
 #[derive(Debug)]
 struct Bucket {
     tokens: f64,
@@ -137,13 +138,14 @@ impl Bucket {
     }
 }
 
-/// Client ids of up to so many bytes are kept as they are.
+/// Client ids longer than this many bytes are shortened in usage keys.
 const LONG_CLIENT_ID: usize = 200;
 
-/// Whose use: of a kind, by a user if counted by user, with a client id if counted by that.
+/// The key under which usage is tracked: the quota type, plus the user and the client id if the quota distinguishes
+/// them.
 type Account = (Kind, Option<String>, Option<String>);
 
-/// A client id may take 32 kB, and there are many accounts: of a long one its beginning and a hash stand for it.
+/// Returns the form of `client_id` used in keys. An id can be 32 kB, so a long one is reduced to a prefix and a hash.
 fn holder(client_id: &str) -> String {
     if client_id.len() <= LONG_CLIENT_ID {
         return client_id.to_owned();
@@ -154,23 +156,25 @@ fn holder(client_id: &str) -> String {
     format!("{beginning}\0{:016x}", hasher.finish())
 }
 
-/// When accounts go.
+/// The parameters for evicting usage entries.
 #[derive(Debug, Clone, Copy)]
 struct Keeping {
     now: Instant,
-    /// One that has not been used for so long says nothing any more.
+    /// An entry unused for this long no longer affects throttling and can be dropped.
     idle_after: Duration,
-    /// Never are there more.
+    /// Hard limit on the number of entries.
     most: usize,
 }
 
-/// Accounts by holder, with the time of their last use. Those that are idle go when there are twice as many as were left the
-/// last time, so that a request costs the same however many are in use. Clients choose their ids: if all are in use and there
-/// is no memory for more, the half goes that was used before the other.
+/// A map of usage entries, each with the time of its last use.
+///
+/// Idle entries are pruned whenever the map has doubled since the last pruning, so the amortized cost per request is
+/// constant. Clients choose their own ids, so if the map is full of active entries, the least recently used half is
+/// evicted.
 #[derive(Debug)]
 struct Book<K, A> {
     accounts: BTreeMap<K, (Instant, A)>,
-    /// How many there are when they are looked through next.
+    /// The number of entries that triggers the next pruning.
     full_at: usize,
 }
 
@@ -181,7 +185,7 @@ impl<K, A> Default for Book<K, A> {
 }
 
 impl<K: Ord, A> Book<K, A> {
-    /// The holder's account, made by `open` if there is none; others go if there are too many.
+    /// Returns the entry for `key`, creating it with `open` if needed. May evict other entries.
     fn entry(&mut self, holder: K, keeping: Keeping, open: impl FnOnce() -> A) -> &mut A {
         if self.accounts.len() >= self.full_at.min(keeping.most) && !self.accounts.contains_key(&holder) {
             self.make_room(keeping);
@@ -194,7 +198,7 @@ impl<K: Ord, A> Book<K, A> {
     fn make_room(&mut self, Keeping { now, idle_after, most }: Keeping) {
         let is_full = self.accounts.len() >= most;
         self.accounts.retain(|_, (used, _)| now.since(*used) < idle_after);
-        // With room for a few more alone, the next ones would look through all again.
+        // Free half of the map. Freeing only a few entries would soon cause another full scan.
         if is_full && self.accounts.len() > most / 2 {
             let mut uses: Vec<Instant> = self.accounts.values().map(|(used, _)| *used).collect();
             let half = uses.len() / 2;
@@ -205,31 +209,31 @@ impl<K: Ord, A> Book<K, A> {
     }
 }
 
-/// What clients under a quota have used, on all cores.
+/// The usage of all clients that have a quota, shared by all cores.
 #[derive(Debug, Default)]
 pub struct Accounts {
     rates: Book<Account, Rate>,
     buckets: Book<Account, Bucket>,
 }
 
-/// A core's hand on the accounts.
+/// A core's interface for recording client usage and computing throttle times.
 pub struct QuotaManager {
     core: Core,
     accounts: Arc<Mutex<Accounts>>,
     windows: Windows,
     mutation_windows: Windows,
-    /// How many accounts of a kind there is memory for.
+    /// Maximum number of entries in each usage map.
     most_accounts: usize,
 }
 
-/// The quota of a client in force.
+/// The quota that applies to a client, with the key that its usage is tracked under.
 struct Bound {
     account: Account,
     bound: f64,
 }
 
 impl QuotaManager {
-    /// For the clients of this core, of a broker with so much memory.
+    /// Creates the quota manager of `core`. The broker's total `memory_bytes` limits the number of usage entries.
     pub fn new(
         core: Core,
         accounts: Arc<Mutex<Accounts>>,
@@ -242,17 +246,17 @@ impl QuotaManager {
         QuotaManager { core, accounts, windows, mutation_windows, most_accounts }
     }
 
-    /// What the core counts.
+    /// Returns this core's statistics.
     pub fn stats(&self) -> &CoreStats {
         self.core.io().stats()
     }
 
-    /// The core's clock.
+    /// Returns the current time on this core's clock.
     pub fn now(&self) -> Instant {
         self.core.io().now()
     }
 
-    /// Whether there is any quota, so that time is worth being measured.
+    /// Returns true if any quota is configured. Otherwise requests need not be timed.
     pub fn are_set(&self) -> bool {
         !self.core.image().quotas.is_empty()
     }
@@ -269,10 +273,10 @@ impl QuotaManager {
     }
 
     fn accounts(&self) -> MutexGuard<'_, Accounts> {
-        self.accounts.lock().expect("no holder of the lock panics")
+        self.accounts.lock().expect("the quota usage lock is not poisoned")
     }
 
-    /// Counts a use; gives how long the client shall be silent for it.
+    /// Records `amount` of usage and returns the client's throttle time, which is zero if it has no such quota.
     pub fn record(&self, client: &Client, client_id: &str, kind: Kind, amount: f64) -> Duration {
         let Some(Bound { account, bound }) = self.bound(client, client_id, kind) else { return Duration::ZERO };
         let keeping = self.keeping(self.windows);
@@ -282,7 +286,7 @@ impl QuotaManager {
         rate.throttle(keeping.now, self.windows, bound)
     }
 
-    /// Takes back a use that was counted and did not happen.
+    /// Refunds usage that was recorded but did not happen.
     pub fn unrecord(&self, client: &Client, client_id: &str, kind: Kind, amount: f64) {
         if let Some(Bound { account, .. }) = self.bound(client, client_id, kind)
             && let Some((_, rate)) = self.accounts().rates.accounts.get_mut(&account)
@@ -291,20 +295,22 @@ impl QuotaManager {
         }
     }
 
-    /// Counts the time that a request took of this core; a second at most is the penalty, as in Kafka.
+    /// Records request processing time and returns the throttle time. As in Kafka, the result is capped at one window
+    /// (1 s by default).
     pub fn record_time(&self, client: &Client, client_id: &str, spent: Duration) -> Duration {
         let percent = spent.as_secs_f64() * 100.0;
         self.record(client, client_id, Kind::Request, percent).min(self.windows.length)
     }
 
-    /// The most bytes that one answer to a Fetch may have, so that it can be within the bound at all.
+    /// Returns the size of the largest Fetch response that can fit in the client's quota, or `None` if it has no fetch
+    /// quota.
     pub fn most_fetched(&self, client: &Client, client_id: &str) -> Option<usize> {
         let bound = self.bound(client, client_id, Kind::Fetch)?.bound;
         Some((bound * self.windows.full().as_secs_f64()) as usize)
     }
 
-    /// Counts `partitions` to be made or removed. With `strict` it counts none, and is false, if what was
-    /// counted before is already too much.
+    /// Charges `partitions` to the client's controller mutation quota. With `strict`, charges nothing and returns false
+    /// if the quota is already exceeded.
     pub fn mutate(&self, client: &Client, client_id: &str, partitions: usize, strict: bool) -> bool {
         self.with_bucket(client, client_id, |bucket, _| {
             if strict && bucket.tokens < 0.0 {
@@ -316,12 +322,12 @@ impl QuotaManager {
         .unwrap_or(true)
     }
 
-    /// Takes back partitions that were counted and not made or removed.
+    /// Refunds the charge for partitions that were not created or deleted after all.
     pub fn unmutate(&self, client: &Client, client_id: &str, partitions: usize) {
         self.with_bucket(client, client_id, |bucket, _| bucket.tokens += partitions as f64);
     }
 
-    /// How long the client shall be silent for what it made and removed.
+    /// Returns the client's throttle time under the controller mutation quota.
     pub fn mutation_throttle(&self, client: &Client, client_id: &str) -> Duration {
         let windows = self.mutation_windows;
         self.with_bucket(client, client_id, |bucket, bound| bucket.throttle(windows, bound)).unwrap_or_default()
@@ -339,7 +345,7 @@ impl QuotaManager {
     }
 }
 
-/// New connections by address, on the core that accepts them.
+/// Connection creation rates, per IP address and overall. Owned by the accepting core.
 #[derive(Debug, Default)]
 pub struct ConnectionRates {
     by_ip: Book<IpAddr, Rate>,
@@ -347,7 +353,8 @@ pub struct ConnectionRates {
 }
 
 impl ConnectionRates {
-    /// Counts a connection from `ip`, unless the address has had too many: then how long it has to wait.
+    /// Records a connection from `ip`. If it would exceed `limit` per second, does not record it and returns the
+    /// throttle time as the error.
     pub fn admit(&mut self, now: Instant, windows: Windows, ip: IpAddr, bound: Option<f64>) -> Result<(), Duration> {
         let Some(bound) = bound else { return Ok(()) };
         let keeping = Keeping { now, idle_after: windows.all(), most: limits::CONNECTION_RATES };
@@ -361,7 +368,7 @@ impl ConnectionRates {
         Err(throttle)
     }
 
-    /// Counts a connection from anywhere; how long to pause before the next is accepted.
+    /// Records a connection in the overall rate and returns how long to pause before the next accept.
     pub fn pause(&mut self, now: Instant, windows: Windows, bound: f64) -> Duration {
         self.all.record(now, windows, 1.0);
         self.all.throttle(now, windows, bound)
@@ -381,12 +388,12 @@ mod tests {
     #[test]
     fn silence_brings_a_rate_back_to_its_bound() {
         let mut rate = Rate::default();
-        // Ten windows' worth at once is within the bound; what is above is paid by silence.
+        // A burst of ten windows' allowance is within the quota. Any excess is throttled.
         rate.record(at(0), WINDOWS, 1000.0);
         assert_eq!(rate.throttle(at(0), WINDOWS, 100.0), Duration::ZERO);
         rate.record(at(10), WINDOWS, 500.0);
         assert_eq!(rate.throttle(at(10), WINDOWS, 100.0), Duration::from_secs(5));
-        assert_eq!(rate.throttle(at(11_000), WINDOWS, 100.0), Duration::ZERO, "old windows are forgotten");
+        assert_eq!(rate.throttle(at(11_000), WINDOWS, 100.0), Duration::ZERO, "expired windows are dropped");
         rate.record(at(20_000), WINDOWS, 1.0);
         assert_eq!(rate.throttle(at(20_000), WINDOWS, 0.0), WINDOWS.all());
     }
@@ -402,7 +409,7 @@ mod tests {
         assert_eq!(bucket.tokens, 11.0);
     }
 
-    /// Each of `holders` uses its account once, at the millisecond of its number; gives how many accounts were looked at.
+    /// Uses each key once, key `n` at millisecond `n`. Returns how many entries were scanned by pruning.
     fn used_by(
         book: &mut Book<usize, ()>,
         holders: std::ops::Range<usize>,
@@ -413,7 +420,7 @@ mod tests {
         for holder in holders {
             let (count, full_at, is_new) = (book.accounts.len(), book.full_at, !book.accounts.contains_key(&holder));
             let _: &mut () = book.entry(holder, Keeping { now: at(holder as u64), idle_after, most }, || ());
-            assert!(book.accounts.len() <= most, "memory is bounded");
+            assert!(book.accounts.len() <= most, "the number of entries stays within the limit");
             let has_looked = book.full_at != full_at || book.accounts.len() != count + usize::from(is_new);
             looks += if has_looked { count } else { 0 };
         }
@@ -426,12 +433,12 @@ mod tests {
         let looks = [0, 1].map(|_| used_by(&mut book, 0..holders, Duration::MAX, usize::MAX));
         assert!(book.accounts.len() == holders && looks.iter().sum::<usize>() < 2 * holders, "{looks:?}");
         used_by(&mut book, holders..3 * holders, Duration::from_millis(5), usize::MAX);
-        assert!(!book.accounts.contains_key(&0), "idle ones go in the end");
+        assert!(!book.accounts.contains_key(&0), "idle entries are eventually pruned");
     }
 
     #[test]
     fn a_full_book_is_not_looked_through_for_each_request_either() {
-        // With each new one another has just become idle.
+        // One entry becomes idle for each new one.
         let looks = used_by(&mut Book::default(), 0..10_000, Duration::from_millis(100), 100);
         assert!(looks < 3 * 10_000, "{looks}");
     }
@@ -449,8 +456,8 @@ mod tests {
     #[test]
     fn connections_above_the_bound_are_not_counted() {
         let mut rates = ConnectionRates::default();
-        let ip: IpAddr = "10.0.0.1".parse().expect("an address");
-        let other: IpAddr = "10.0.0.2".parse().expect("an address");
+        let ip: IpAddr = "10.0.0.1".parse().expect("the IP address is valid");
+        let other: IpAddr = "10.0.0.2".parse().expect("the IP address is valid");
         let admitted = (0..100).filter(|i| rates.admit(at(*i), WINDOWS, ip, Some(2.0)).is_ok()).count();
         assert_eq!(admitted, 20);
         assert!(rates.admit(at(100), WINDOWS, other, Some(2.0)).is_ok());

@@ -1,7 +1,7 @@
-//! The broker's part on each core, from its start to its stop.
+//! The broker's lifecycle on each core, from startup to shutdown.
 //!
-//! Every core runs [`run_core`] over its [`Io`], in production and in simulation alike. Core 0 also accepts connections and
-//! sees to the stop.
+//! Every core runs [`run_core`] on its [`Io`], both in production and in simulation. Core 0 also accepts connections
+//! and coordinates shutdown.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -19,48 +19,49 @@ use crate::connection::{self, Connections};
 use crate::security::reload;
 use crate::{handlers, limits, listener};
 
-/// Why a node does not run, in a sentence that says what to do.
+/// A fatal error that prevents the node from starting or continuing. Its message is meant for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The engine cannot start: its directory, its disk or its metadata.
+    /// The engine cannot start, because of a problem with its directories, disk or metadata.
     #[error(transparent)]
     Start(#[from] engine::node::StartError),
-    /// The listener cannot.
+    /// A listener cannot be bound, or its security setup failed.
     #[error("{0}")]
     Listen(String),
-    /// The metadata does not take the broker.
+    /// The controller rejected the broker's registration.
     #[error("this broker cannot be registered: {0}")]
     Register(String),
-    /// It cannot be part of its cluster any more.
+    /// The node can no longer be a member of its cluster.
     #[error("{0}")]
     Expelled(String),
-    /// It has stopped, but not cleanly: the reason has been told. What was acknowledged is on stable storage.
-    #[error("stopped, but not cleanly: some records are in the journal alone, and the next start replays it")]
+    /// The shutdown was not clean; the cause has been logged. All acknowledged records are durable.
+    #[error("stopped, but not cleanly: some records are only in the journal and will be replayed at the next start")]
     Stop,
-    /// The disk failed under it. What was acknowledged is on stable storage; the next start reads it back.
-    #[error("the disk has failed ({0}); nothing more was acknowledged. Check the device, then start again")]
+    /// The disk failed while the node was running. Acknowledged records are durable and are recovered at the next
+    /// start.
+    #[error("the disk has failed ({0}); no further writes were acknowledged. Check the device, then restart the node")]
     Disk(String),
 }
 
-/// Runs the node's part on the core of `io`; returns when the node has stopped cleanly after SIGTERM or SIGINT,
-/// on core 0 first and on the others soon after. `ready` is called on core 0 with the cluster's id and the
-/// addresses of the listeners, once clients can connect.
+/// Runs the node on the core of `io` until it has shut down cleanly after SIGTERM or SIGINT. Core 0 returns first, the
+/// others soon after. Once clients can connect, core 0 calls `ready` with the cluster id and the listener addresses.
 ///
 /// # Errors
-/// The sentence that says why the node cannot start or go on. The process must then leave.
+/// If the node cannot start or continue. The process must then exit.
 pub async fn run_core(
     io: Io,
     mailbox: Mailbox<Message>,
     config: Arc<BrokerConfig>,
     ready: impl FnOnce(&str, &[SocketAddr]),
 ) -> Result<(), Failure> {
-    // A node of a cluster may wait for the others for ever. A start can be cut off at any point.
+    // A cluster node may wait indefinitely for its peers, so handle signals during startup. Startup is safe to cancel
+    // at any point.
     let called_off = async {
         match config.node.cluster.is_some() && io.core() == 0 {
             true => io.terminated().await,
             false => future::pending().await,
         }
-        tracing::info!("stopped before it had started");
+        tracing::info!("stopped by a signal during startup");
         Ok(None)
     };
     match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, called_off).await? {
@@ -69,19 +70,19 @@ pub async fn run_core(
     }
 }
 
-/// The first half of [`run_core`]: until the engine has started on all cores.
+/// The first phase of [`run_core`]: starts the engine and waits until it runs on all cores.
 ///
 /// # Errors
-/// The sentence that says why it cannot.
+/// If the engine cannot start.
 pub async fn start_core(io: Io, mailbox: Mailbox<Message>, config: &BrokerConfig) -> Result<Core, Failure> {
     keep_heart(&io, &config.shared);
     Ok(engine::node::start(io, mailbox, config.node.clone()).await?)
 }
 
-/// The second half of [`run_core`].
+/// The second phase of [`run_core`]: serves clients until shutdown.
 ///
 /// # Errors
-/// The sentence that says why the node cannot go on.
+/// If the node cannot continue.
 pub async fn run_started(
     core: Core,
     config: Arc<BrokerConfig>,
@@ -172,7 +173,7 @@ async fn serve_until_stopped(
     Ok(())
 }
 
-/// Has the metadata name this broker, and where clients reach it.
+/// Registers this broker and its advertised endpoints in the cluster metadata.
 async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Failure> {
     let listeners = broker.config.security.listeners.iter().map(|listener| &listener.config).zip(listened_on);
     let endpoints =
@@ -190,14 +191,14 @@ async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Fai
     }
 }
 
-/// Looks at a flag that another core raises, now and then: a stop is in no hurry.
+/// Waits until another core sets `flag`. Polls infrequently, since shutdown is not latency-sensitive.
 async fn wait_for(core: &Core, flag: &AtomicBool) {
     while !flag.load(Ordering::Relaxed) {
         core.io().sleep(limits::JANITOR_INTERVAL).await;
     }
 }
 
-/// Takes the connections that are handed to this core.
+/// Spawns a task for each connection that the acceptor assigns to this core.
 async fn take_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     while !broker.is_stopping() {
         let (stream, accepted) = broker.core.next_connection().await;
@@ -210,9 +211,9 @@ fn close(broker: &Broker, connections: &Connections) {
     connections.close_all();
 }
 
-/// Gives the core's figures to those who show them, and has its heart beat from now on.
+/// Registers the core's statistics with the metrics endpoint and starts its liveness heartbeat.
 fn keep_heart(io: &Io, shared: &Shared) {
-    shared.stats.lock().expect("no holder of the lock panics").push(io.stats().clone());
+    shared.stats.lock().expect("the stats lock is not poisoned").push(io.stats().clone());
     let of_task = io.clone();
     io.spawn(Class::Foreground, async move {
         loop {
@@ -222,7 +223,7 @@ fn keep_heart(io: &Io, shared: &Shared) {
     });
 }
 
-/// Shows what is only a state every now and then, for ever.
+/// Task that periodically updates this core's gauges.
 async fn publish(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
     loop {

@@ -1,7 +1,7 @@
-//! How much of the memory of answers large requests have while they are served.
+//! Limits how much response memory large requests may hold while they are being handled.
 //!
-//! The invariant: those of one kind have no more than half of it together. To serve one may take long, and nobody can be made to give
-//! its memory back meanwhile.
+//! Invariant: the requests of one pool hold at most half of the response memory. Handling one can take a long time, and
+//! its memory cannot be reclaimed in the meantime.
 
 use std::cell::Cell;
 
@@ -12,7 +12,7 @@ use futures_lite::future;
 
 use crate::client::Client;
 
-/// What requests of one kind share.
+/// A FIFO pool of memory for one kind of large request, sized at half of the response memory.
 #[derive(Default)]
 pub struct Half {
     used: Cell<usize>,
@@ -20,15 +20,15 @@ pub struct Half {
     freed: Bell,
 }
 
-/// A request's part of a [`Half`].
+/// One request's share of a [`LargeRequestPool`], released on drop.
 pub struct Part<'a> {
     of: &'a Half,
-    /// How much that is.
+    /// Size of the share in bytes.
     pub bytes: usize,
 }
 
 impl Half {
-    /// So many bytes of it, or all; `None` if the client leaves before.
+    /// Waits for `bytes` of the pool, capped at the pool's size. Returns `None` if the client disconnects first.
     pub async fn take(&self, core: &Core, client: &Client, bytes: usize) -> Option<Part<'_>> {
         let most = core.accounts().limit(Class::Answers) / 2;
         let bytes = bytes.min(most);

@@ -1,23 +1,23 @@
-//! Directed graphs, and the circles in them.
+//! Cycle detection in directed graphs.
 //!
-//! Tarjan's algorithm (SIAM J. Comput. 1972) with a stack of its own: a history's chains are longer than a thread's
-//! stack is deep.
+//! Uses Tarjan's algorithm (SIAM J. Comput. 1972) with an explicit stack, because the paths in a history are long
+//! enough to overflow the call stack.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Edges by the node that they begin at.
+/// A directed graph, as a map from each node to its successors.
 pub(crate) type Graph = BTreeMap<u64, BTreeSet<u64>>;
 
-/// What is known of a node that was reached.
+/// The search state of a visited node.
 struct Mark {
-    /// In the order of reaching.
+    /// The node's position in visiting order.
     index: usize,
-    /// The lowest index on the stack that can be reached from it.
+    /// The low-link value: the lowest index on the stack that is reachable from this node.
     low: usize,
     on_stack: bool,
 }
 
-/// The strongly connected components of more than one node, and nodes with an edge to themselves.
+/// Returns the strongly connected components that contain a cycle, including self-loops.
 pub(crate) fn circles(graph: &Graph) -> Vec<BTreeSet<u64>> {
     let mut search = Search::default();
     for node in graph.keys() {
@@ -69,11 +69,12 @@ impl Search {
     }
 
     fn lower(&mut self, node: u64, low: usize) {
-        let mark = self.marks.get_mut(&node).expect("a node on the path was reached");
+        let mark = self.marks.get_mut(&node).expect("every node on the search path has been visited");
         mark.low = mark.low.min(low);
     }
 
-    /// All edges of `node` are gone through: if it is the root of a component, that is taken off the stack.
+    /// Finishes `node` after all its edges have been explored. If it is the root of a component, pops the component off
+    /// the stack.
     fn leave(&mut self, graph: &Graph, node: u64, parent: Option<u64>) {
         let Mark { index, low, .. } = self.marks[&node];
         if let Some(parent) = parent {
@@ -85,7 +86,7 @@ impl Search {
         let mut component = BTreeSet::new();
         loop {
             let member = self.stack.pop().expect("a root is on the stack below its component");
-            self.marks.get_mut(&member).expect("it was reached").on_stack = false;
+            self.marks.get_mut(&member).expect("every node on the stack has been visited").on_stack = false;
             component.insert(member);
             if member == node {
                 break;
@@ -117,7 +118,7 @@ mod tests {
         assert_eq!(circles_of(&[(1, 2), (2, 3), (1, 3), (4, 3)]), Vec::<Vec<u64>>::new());
         assert_eq!(circles_of(&[(1, 1)]), [[1]]);
         assert_eq!(circles_of(&[(1, 2), (2, 1), (2, 3), (3, 4), (4, 5), (5, 3)]), [vec![1, 2], vec![3, 4, 5]]);
-        // Two circles that share a node are one component; what leads in or out is not of it.
+        // Two cycles that share a node form one component, which excludes nodes that only lead in or out.
         assert_eq!(circles_of(&[(0, 1), (1, 2), (2, 1), (2, 3), (3, 2), (3, 9)]), [[1, 2, 3]]);
     }
 

@@ -1,80 +1,83 @@
-//! I8: what consumer groups promise of committed offsets and of who owns a partition.
+//! Checks the consumer group guarantees for committed offsets and partition ownership (invariant I8).
 //!
-//! It holds for groups whose members commit growing positions, begin where the group's committed offset is after they
-//! were assigned a partition, and do not commit again after a commit whose answer they lack: then an offset that was
-//! acknowledged or shown to anybody is never followed by a smaller one. Invariant: whatever could be over by the time
-//! that an answer arrives (a session whose last heartbeat is too old) is not held against the broker.
+//! Members are assumed to commit increasing offsets, to resume from the committed offset after an assignment, and not
+//! to commit again after a commit whose response was lost. The committed offset must then never fall below one that was
+//! acknowledged or fetched.
+//!
+//! A session that could have expired by the time a response arrives never causes a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Partition, Rule, Violation};
 
-/// A partition as a group sees it.
+/// A group id and a partition.
 type Place = (String, Partition);
 
 #[derive(Default)]
 struct Offset {
     sent: BTreeSet<i64>,
-    /// The greatest that was acknowledged, or that anybody was shown; −1 for none.
+    /// The highest offset that was acknowledged or fetched, if any.
     told: Option<i64>,
 }
 
-/// A member's hold on a partition.
+/// The period during which a member is known to own a partition.
 struct Hold {
-    /// When it was told of it.
+    /// When the member received the assignment.
     since: u64,
-    /// When its session may be over, as far as it knows.
+    /// The earliest time at which the member's session can expire.
     until: u64,
 }
 
-/// The history of groups so far.
+/// Records consumer group events and checks them for violations.
 #[derive(Default)]
 pub struct Groups {
     offsets: BTreeMap<Place, Offset>,
-    /// What members of each generation were assigned.
+    /// The owner of each partition, by group and generation.
     generations: BTreeMap<(String, i32), BTreeMap<Partition, String>>,
     newest: BTreeMap<String, i32>,
     holds: BTreeMap<Place, BTreeMap<String, Hold>>,
-    /// (offsets acknowledged, offsets shown, assignments told).
+    /// Numbers of offset commits acknowledged, offsets fetched and assignments received.
     counts: (u64, u64, u64),
     violations: Vec<Violation>,
 }
 
 impl Groups {
-    /// A member is about to commit this offset.
+    /// Records that a member is about to commit `offset`.
     pub fn commit_sent(&mut self, group: &str, partition: Partition, offset: i64) {
         self.offset(group, partition).sent.insert(offset);
     }
 
-    /// A commit was acknowledged.
+    /// Records that an offset commit was acknowledged.
     pub fn commit_acknowledged(&mut self, group: &str, partition: Partition, offset: i64) {
         self.counts.0 += 1;
         let known = self.offset(group, partition);
         known.told = known.told.max(Some(offset));
     }
 
-    /// The greatest offset that anybody was told, −1 for none: whoever asks from now on must be shown no less.
+    /// Returns the highest offset acknowledged or fetched so far, or −1. Later offset fetches must return at least this
+    /// value.
     pub fn told(&self, group: &str, partition: Partition) -> i64 {
         self.offsets.get(&(group.to_owned(), partition)).and_then(|known| known.told).unwrap_or(-1)
     }
 
-    /// A committed offset was shown, −1 for none; `floor` is what [`Groups::told`] gave before the request was sent.
+    /// Records the result of an offset fetch (−1 for none). `floor` is the value of [`Groups::observed_offset`] from
+    /// before the request was sent.
     pub fn shown(&mut self, group: &str, partition: Partition, floor: i64, offset: i64) {
         self.counts.1 += 1;
         if offset < floor {
-            let what = format!("group {group} is shown {offset}, and {floor} was told before");
+            let what = format!("group {group} fetched committed offset {offset}, but {floor} was observed earlier");
             self.break_at(Rule::Offset, partition, offset, what);
         }
         let known = self.offset(group, partition);
         let was_sent = offset < 0 || known.sent.contains(&offset);
         known.told = known.told.max(Some(offset).filter(|offset| *offset >= 0));
         if !was_sent {
-            let what = format!("group {group} is shown {offset}, which nobody has committed");
+            let what = format!("group {group} fetched offset {offset}, which was never committed");
             self.break_at(Rule::Offset, partition, offset, what);
         }
     }
 
-    /// The partition ends here: no offset that anybody was told may be past that.
+    /// Checks that no observed committed offset exceeds the partition's end offset `end`.
     pub fn end_is(&mut self, partition: Partition, end: i64) {
         let past: Vec<_> = self
             .offsets
@@ -87,12 +90,12 @@ impl Groups {
                 Rule::PastEnd,
                 partition,
                 offset,
-                format!("group {group} committed it, but the end is {end}"),
+                format!("group {group} committed an offset beyond the end offset {end}"),
             );
         }
     }
 
-    /// A member was told what is its own in a generation.
+    /// Records the partitions that a member was assigned in `generation`.
     pub fn synced(&mut self, group: &str, generation: i32, member: &str, partitions: &[Partition]) {
         self.counts.2 += 1;
         let newest = self.newest.entry(group.to_owned()).or_insert(generation);
@@ -101,29 +104,29 @@ impl Groups {
             let owners = self.generations.entry((group.to_owned(), generation)).or_default();
             let owner = owners.entry(*partition).or_insert_with(|| member.to_owned()).clone();
             if owner != member {
-                let what = format!("{owner} and {member} own it in generation {generation} of {group}");
+                let what = format!("{owner} and {member} both own the partition in generation {generation} of group {group}");
                 self.break_at(Rule::Owners, *partition, -1, what);
             }
         }
     }
 
-    /// The newest generation of which a member was told its assignment: requests of an earlier one that are sent now
-    /// must be refused.
+    /// Returns the latest generation in which a member received an assignment, or −1. New requests from earlier
+    /// generations must be rejected.
     pub fn newest(&self, group: &str) -> i32 {
         self.newest.get(group).copied().unwrap_or(-1)
     }
 
-    /// A commit of a generation, or of a member's epoch, was accepted; `newest` is the newest one before it was sent:
-    /// [`Groups::newest`], or what the member itself had been told.
+    /// Records that a commit with this generation or member epoch was accepted. `newest` is the latest one known before
+    /// the commit was sent: [`Groups::newest`], or the member's own latest epoch.
     pub fn accepted(&mut self, group: &str, partition: Partition, generation: i32, newest: i32) {
         if generation < newest {
-            let what = format!("{group} accepts a commit of {generation}, although {newest} had begun");
+            let what = format!("group {group} accepted a commit from generation {generation} after generation {newest} had begun");
             self.break_at(Rule::Fenced, partition, -1, what);
         }
     }
 
-    /// A member of a KIP-848 group was told at `now` that these are its own, all of them, by the answer to a
-    /// heartbeat; its session lasts until `until` at least. Times are of one monotonic clock, in any unit.
+    /// Records the full assignment that a KIP-848 member received in a heartbeat response at `now`. Its session is
+    /// valid until at least `until`. Times are from one monotonic clock, in any unit.
     pub fn owns(&mut self, group: &str, member: &str, partitions: &BTreeSet<Partition>, now: u64, until: u64) {
         self.counts.2 += 1;
         self.gives_up(group, member, |partition| !partitions.contains(&partition));
@@ -134,13 +137,13 @@ impl Groups {
             let is_sure = |hold: &Hold| hold.since <= now && now < hold.until;
             let other = holds.iter().find(|(other, hold)| *other != member && is_sure(hold));
             if let Some(other) = other.map(|(other, _)| other.clone()).filter(|_| now < until) {
-                let what = format!("{other} and {member} of {group} own it at the same time");
+                let what = format!("{other} and {member} of group {group} own the partition at the same time");
                 self.break_at(Rule::Owners, *partition, -1, what);
             }
         }
     }
 
-    /// The member is about to say that it has no more of those that `which` names.
+    /// Records that the member is about to report revoking the partitions that match `which`.
     pub fn gives_up(&mut self, group: &str, member: &str, which: impl Fn(Partition) -> bool) {
         for ((of, partition), holds) in &mut self.holds {
             if of == group && which(*partition) {
@@ -149,22 +152,22 @@ impl Groups {
         }
     }
 
-    /// The member is about to leave, or cannot know any more what the coordinator holds it for.
+    /// Records that the member is about to leave the group, or no longer knows its assignment.
     pub fn leaves(&mut self, group: &str, member: &str) {
         self.gives_up(group, member, |_| true);
     }
 
-    /// Something else that no correct coordinator does.
+    /// Records a violation that the caller detected.
     pub fn broken(&mut self, rule: Rule, what: String) {
         self.violations.push(Violation { rule, partition: None, offset: -1, value: None, what });
     }
 
-    /// How many commits were acknowledged, offsets shown and assignments told.
+    /// Returns the numbers of offset commits acknowledged, offsets fetched and assignments received.
     pub fn counts(&self) -> (u64, u64, u64) {
         self.counts
     }
 
-    /// Gives all that was broken.
+    /// Returns all violations found.
     pub fn finish(self) -> Vec<Violation> {
         self.violations
     }
@@ -213,7 +216,7 @@ mod tests {
             groups.shown("g", P, groups.told("g", P), -1);
         };
         assert_eq!(broken_by(lost), [Rule::Offset]);
-        // Shown, although never acknowledged, and then no more.
+        // An unacknowledged commit is fetched once and then disappears.
         let vanished = |groups: &mut Groups| {
             commit(groups, 4);
             groups.commit_sent("g", P, 6);
@@ -277,7 +280,7 @@ mod tests {
         assert_eq!(tell(|groups| groups.gives_up("g", "a", |partition| partition == Q), 50), [Rule::Owners]);
         assert_eq!(tell(|groups| groups.leaves("g", "a"), 50), []);
         assert_eq!(tell(|groups| groups.owns("g", "a", &BTreeSet::from([Q]), 20, 100), 50), []);
-        // An answer that comes after its member's session may be over says nothing.
+        // A response that arrives after the member's session may have expired proves nothing.
         let late = broken_by(|groups| {
             groups.owns("g", "a", &set(&[P]), 10, 100);
             groups.owns("g", "b", &set(&[P]), 50, 40);

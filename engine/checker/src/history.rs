@@ -1,10 +1,10 @@
-//! What was sent, acknowledged and read, and what that breaks.
+//! Records the values that clients sent, had acknowledged and read, and checks them against the log's guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-/// A partition of a topic, by the topic's id: a topic of the same name made later is another one.
+/// A partition, identified by topic id, so that a recreated topic with the same name is distinct.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Partition {
     /// The topic's id.
@@ -20,63 +20,64 @@ impl fmt::Display for Partition {
     }
 }
 
-/// A promise that was broken.
+/// The kind of guarantee that was violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// I1, and T3: what was acknowledged or read is no longer at its offset.
+    /// An acknowledged or previously read value is no longer at its offset (invariants I1, T3).
     Lost,
-    /// I2: a value is at two offsets.
+    /// A value appears at two offsets (invariant I2).
     Duplicate,
-    /// I3: a value that was never sent to this partition.
+    /// A partition contains a value that was never sent to it (invariant I3).
     Phantom,
-    /// I4, T3: an offset was given to two values.
+    /// Two different values were observed at the same offset (invariants I4, T3).
     Changed,
-    /// I4: a read skipped offsets.
+    /// A read skipped offsets (invariant I4).
     Gap,
-    /// I5: a producer's values are not in the order in which it sent them.
+    /// A producer's values are not in the order in which it sent them (invariant I5).
     Order,
-    /// I5: of an idempotent producer a later value is there and an earlier one is not.
+    /// A value from an idempotent producer is missing although a later one is present (invariant I5).
     Hole,
-    /// I10: bytes that are not what was sent, or a CORRUPT_MESSAGE where nothing was damaged.
+    /// A read returned altered bytes, or CORRUPT_MESSAGE where no corruption was injected (invariant I10).
     Corrupt,
-    /// I12: an end that somebody had been told went back, or a log start did.
+    /// An end offset or log start offset decreased after a client had observed it (invariant I12).
     WentBack,
-    /// Something at or above the end that the same answer named.
+    /// A record or committed offset lies beyond the reported end of the partition.
     PastEnd,
-    /// An idempotent producer's next batch is refused, or an id is given to two producers.
+    /// An idempotent producer's next batch was rejected, or a producer id was assigned twice.
     Producer,
-    /// A topic that was acknowledged is gone, or one that was deleted is back.
+    /// A created topic has disappeared, or a deleted topic has reappeared.
     Topic,
-    /// I11: with all faults over, something is still refused.
+    /// Requests still fail after all faults have stopped (invariant I11).
     Stuck,
-    /// I6: of a transaction one part is there and another is not, or an end was told and the other one happened.
+    /// A transaction is only partly visible, or its outcome differs from the acknowledged one (invariant I6).
     Torn,
-    /// I6: readers of committed records were shown what nobody had asked to commit (G1a, G1b).
+    /// A `read_committed` consumer saw a transaction whose commit was never requested (invariant I6; anomalies G1a,
+    /// G1b).
     Dirty,
-    /// I6: committed transactions depend on each other in a circle (G0, G1c).
+    /// Committed transactions form a dependency cycle (invariant I6; anomalies G0, G1c).
     Cycle,
-    /// I6: the last stable offset passed an open transaction.
+    /// The last stable offset advanced past an open transaction (invariant I6).
     Unstable,
-    /// I6 and I8: who had been fenced was listened to.
+    /// A request from a fenced producer or group member was accepted (invariants I6, I8).
     Fenced,
-    /// I8: a committed offset that was told went back, or one was told that nobody had committed.
+    /// A group's committed offset decreased, or has a value that was never committed (invariant I8).
     Offset,
-    /// I8: two members own a partition at the same time, or in the same generation.
+    /// Two members own a partition at the same time or in the same generation (invariant I8).
     Owners,
 }
 
-/// A broken promise, and where.
+/// A violation of one of the broker's guarantees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which promise.
+    /// The guarantee that was violated.
     pub rule: Rule,
-    /// Where; `None` if it concerns no partition.
+    /// The affected partition, if any.
     pub partition: Option<Partition>,
-    /// The offset that it is about, or −1.
+    /// The affected offset, or −1.
     pub offset: i64,
-    /// The value that it is about, if there is one.
+    /// The affected value, if any.
     pub value: Option<u64>,
-    /// What was seen.
+    /// A human-readable description of the violation.
     pub what: String,
 }
 
@@ -89,40 +90,40 @@ impl fmt::Display for Violation {
     }
 }
 
-/// How much was judged.
+/// Counts of the values in a checked history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Values sent.
+    /// Number of values sent.
     pub sent: u64,
-    /// Values acknowledged, each counted once.
+    /// Number of distinct values acknowledged.
     pub acknowledged: u64,
-    /// Values read, each counted as often as it was.
+    /// Number of values read, including repeated reads.
     pub read: u64,
 }
 
-/// Values that one producer sent to one partition, in the order in which they must stand there.
+/// The values that one producer sent to one partition. The log must preserve their order.
 struct Stream {
     partition: Partition,
     idempotent: bool,
-    /// In the order of their sending.
+    /// Ranges of values, in the order in which they were sent.
     values: Vec<Range<u64>>,
 }
 
-/// What is known of an offset.
+/// The value observed at one offset.
 struct Slot {
     value: u64,
     acknowledged: bool,
-    /// The newest sweep that found it there.
+    /// The number of the latest sweep (full re-read) that found the value at this offset.
     sweep: u64,
 }
 
 #[derive(Default)]
 struct Log {
     slots: BTreeMap<i64, Slot>,
-    /// The greatest end, and the greatest start, that anybody was told.
+    /// The highest end offset reported to any client. `start` is the highest log start offset.
     end: i64,
     start: i64,
-    /// Offsets that were answered CORRUPT_MESSAGE.
+    /// Offsets at which a read returned CORRUPT_MESSAGE.
     damaged: BTreeSet<i64>,
 }
 
@@ -132,14 +133,14 @@ struct Topic {
     deleted: bool,
 }
 
-/// The history so far. Values are numbers that are unique in it.
+/// Records produce and fetch events and checks them for violations. Each record value is identified by a unique number.
 #[derive(Default)]
 pub struct History {
     logs: BTreeMap<Partition, Log>,
     streams: BTreeMap<u64, Stream>,
-    /// Which stream sent a value: by the first of its range, (end, stream).
+    /// Maps the first value of each sent range to the range's end and its stream.
     senders: BTreeMap<u64, (u64, u64)>,
-    /// Where each value is.
+    /// The partition and offset at which each value was observed.
     places: BTreeMap<u64, (Partition, i64)>,
     producer_ids: BTreeSet<i64>,
     topics: BTreeMap<[u8; 16], Topic>,
@@ -149,25 +150,25 @@ pub struct History {
 }
 
 impl History {
-    /// Opens a stream: what one producer sends to one partition, and whose order the log promises to keep.
-    /// Of an idempotent stream it also promises that there are no holes. Its number is unique.
+    /// Declares a stream with the unique id `stream`: one producer writing to one partition. The log must preserve its
+    /// order and, if it is `idempotent`, must not skip values.
     pub fn open_stream(&mut self, stream: u64, partition: Partition, idempotent: bool) {
         let opened = self.streams.insert(stream, Stream { partition, idempotent, values: Vec::new() });
-        assert!(opened.is_none(), "a stream is opened once");
+        assert!(opened.is_none(), "a stream must be opened only once");
     }
 
-    /// A producer is about to send these values for the first time; again is no news.
+    /// Records that `values` are about to be sent for the first time. Retries are not recorded.
     pub fn sent(&mut self, stream: u64, values: Range<u64>) {
         self.summary.sent += values.end - values.start;
         self.senders.insert(values.start, (values.end, stream));
-        self.streams.get_mut(&stream).expect("a stream is opened first").values.push(values);
+        self.streams.get_mut(&stream).expect("a stream must be opened before values are sent on it").values.push(values);
     }
 
-    /// The values are acknowledged: the first at `base_offset`, the others after it.
+    /// Records that `values` were acknowledged at consecutive offsets from `base_offset`.
     pub fn acknowledged(&mut self, partition: Partition, values: Range<u64>, base_offset: i64) {
         for (offset, value) in (base_offset..).zip(values) {
             if self.place(partition, offset, value) {
-                let slot = self.log(partition).slots.get_mut(&offset).expect("it was just placed");
+                let slot = self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset");
                 let first = !std::mem::replace(&mut slot.acknowledged, true);
                 self.summary.acknowledged += u64::from(first);
             }
@@ -176,34 +177,35 @@ impl History {
         }
     }
 
-    /// A read from `from` on gave these (offset, value): whole batches, of which the first may begin before it.
-    /// `end` is the end that the same answer named.
+    /// Records the (offset, value) pairs returned by a fetch at offset `from`. The first batch may start before `from`.
+    /// `end` is the end offset reported in the same response.
     pub fn read(&mut self, partition: Partition, from: i64, end: i64, records: &[(i64, u64)]) {
         let mut expected = records.first().map_or(from, |first| first.0.min(from));
         for &(offset, value) in records {
             if offset != expected {
-                self.break_rule(Rule::Gap, partition, offset, format!("a read from {from} skips from {expected}"));
+                self.break_rule(Rule::Gap, partition, offset, format!("a read from offset {from} skipped offset {expected}"));
             }
             if offset >= end {
-                self.break_rule(Rule::PastEnd, partition, offset, format!("read, but the end is {end}"));
+                self.break_rule(Rule::PastEnd, partition, offset, format!("read a record at or beyond the reported end offset {end}"));
             }
             expected = offset + 1;
             self.summary.read += 1;
             if self.place(partition, offset, value) {
                 let sweep = self.sweep;
-                self.log(partition).slots.get_mut(&offset).expect("it was just placed").sweep = sweep;
+                self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset").sweep = sweep;
             }
         }
         let log = self.log(partition);
         log.end = log.end.max(expected);
     }
 
-    /// A read found bytes that no producer sent.
+    /// Records that a read returned bytes that no producer sent.
     pub fn read_garbage(&mut self, partition: Partition, offset: i64, what: String) {
         self.break_rule(Rule::Corrupt, partition, offset, what);
     }
 
-    /// A read at this offset was answered CORRUPT_MESSAGE: fine only where something was damaged.
+    /// Records that a read at `offset` returned CORRUPT_MESSAGE. The caller may excuse the resulting violation if it
+    /// injected corruption there.
     pub fn read_damaged(&mut self, partition: Partition, offset: i64) {
         if self.log(partition).damaged.insert(offset) {
             let value = self.log(partition).slots.get(&offset).map(|slot| slot.value);
@@ -212,68 +214,68 @@ impl History {
                 partition: Some(partition),
                 offset,
                 value,
-                what: "answered CORRUPT_MESSAGE".to_owned(),
+                what: "a read returned CORRUPT_MESSAGE".to_owned(),
             });
         }
     }
 
-    /// The greatest end that anybody was told: whoever asks from now on must be told no less.
+    /// Returns the highest end offset observed so far. Later requests must see at least this value.
     pub fn end(&self, partition: Partition) -> i64 {
         self.logs.get(&partition).map_or(0, |log| log.end)
     }
 
-    /// An answer named this end; `floor` is what [`History::end`] gave before the request was sent.
+    /// Records the end offset in a response. `floor` is the value of [`History::end`] from before the request was sent.
     pub fn end_seen(&mut self, partition: Partition, floor: i64, end: i64) {
         if end < floor {
-            self.break_rule(Rule::WentBack, partition, end, format!("the end was {floor} before"));
+            self.break_rule(Rule::WentBack, partition, end, format!("the end offset decreased from {floor}"));
         }
         let log = self.log(partition);
         log.end = log.end.max(end);
     }
 
-    /// The greatest log start that anybody was told.
+    /// Returns the highest log start offset observed so far.
     pub fn start(&self, partition: Partition) -> i64 {
         self.logs.get(&partition).map_or(0, |log| log.start)
     }
 
-    /// The value at the greatest offset below this one at which anybody knows of one.
+    /// Returns the known value with the highest offset below `offset`.
     pub fn value_before(&self, partition: Partition, offset: i64) -> Option<u64> {
         let log = self.logs.get(&partition)?;
         log.slots.range(..offset).next_back().map(|(_, slot)| slot.value)
     }
 
-    /// As [`History::end_seen`], for the log's start: what lies before it owes nothing from now on. Whether the log may begin
-    /// there, whoever knows the topic's rules judges.
+    /// Like [`History::end_seen`], but for the log start offset. Records before it are no longer expected to exist. The
+    /// caller must check that the topic's retention allows this start offset.
     pub fn start_seen(&mut self, partition: Partition, floor: i64, start: i64) {
         if start < floor {
-            self.break_rule(Rule::WentBack, partition, start, format!("the log start was {floor} before"));
+            self.break_rule(Rule::WentBack, partition, start, format!("the log start offset decreased from {floor}"));
         }
         let log = self.log(partition);
         log.start = log.start.max(start);
     }
 
-    /// A producer was given this id.
+    /// Records that a producer was assigned `id`, which must be unique.
     pub fn producer_id(&mut self, id: i64) {
         if !self.producer_ids.insert(id) {
-            self.break_general(Rule::Producer, format!("producer id {id} was given out twice"));
+            self.break_general(Rule::Producer, format!("producer id {id} was assigned twice"));
         }
     }
 
-    /// A topic was seen, or its making acknowledged. `deleted_before` is what [`History::is_deleted`] gave
-    /// before the request was sent.
+    /// Records that a topic was observed or its creation was acknowledged. `deleted_before` is the value of
+    /// [`History::is_deleted`] from before the request was sent.
     pub fn topic_seen(&mut self, topic: [u8; 16], deleted_before: bool) {
         self.topics.entry(topic).or_default();
         if deleted_before {
-            self.break_general(Rule::Topic, format!("topic {} is back", name(topic)));
+            self.break_general(Rule::Topic, format!("deleted topic {} has reappeared", name(topic)));
         }
     }
 
-    /// A topic's deletion is about to be asked for.
+    /// Records that a topic's deletion is about to be requested.
     pub fn topic_delete_sent(&mut self, topic: [u8; 16]) {
         self.topics.entry(topic).or_default().delete_sent = true;
     }
 
-    /// A topic's deletion was acknowledged.
+    /// Records that a topic's deletion was acknowledged.
     pub fn topic_deleted(&mut self, topic: [u8; 16]) {
         self.topics.entry(topic).or_default().deleted = true;
     }
@@ -283,27 +285,28 @@ impl History {
         self.topics.get(&topic).is_some_and(|topic| topic.deleted)
     }
 
-    /// Whether the topic's deletion was asked for: from then on it may be gone.
+    /// Returns true if the topic's deletion has been requested, so that it may no longer exist.
     pub fn is_delete_sent(&self, topic: [u8; 16]) -> bool {
         self.topics.get(&topic).is_some_and(|topic| topic.delete_sent)
     }
 
-    /// Something else that no correct broker does.
+    /// Records a violation that the caller detected.
     pub fn broken(&mut self, rule: Rule, partition: Option<Partition>, what: String) {
         self.violations.push(Violation { rule, partition, offset: -1, value: None, what });
     }
 
-    /// How much was judged so far.
+    /// Returns the numbers of values sent, acknowledged and read so far.
     pub fn summary(&self) -> Summary {
         self.summary
     }
 
-    /// Begins a sweep: from now on everything is read once more.
+    /// Starts a sweep: a full re-read of all partitions.
     pub fn begin_sweep(&mut self) {
         self.sweep += 1;
     }
 
-    /// A sweep has read every partition of the topics that there are: whatever it did not find is lost.
+    /// Ends a sweep that has read every partition of the existing `topics`. Known values that it did not find are
+    /// reported as lost.
     pub fn end_sweep(&mut self, topics: &BTreeSet<[u8; 16]>) {
         let mut lost = Vec::new();
         for (partition, log) in self.logs.iter().filter(|(partition, _)| topics.contains(&partition.topic)) {
@@ -311,8 +314,8 @@ impl History {
             lost.extend(missing.map(|(offset, slot)| {
                 let told = if slot.acknowledged { "acknowledged" } else { "read" };
                 let what = match log.damaged.contains(offset) {
-                    true => format!("value {} was {told}; its offset answers CORRUPT_MESSAGE", slot.value),
-                    false => format!("value {} was {told}", slot.value),
+                    true => format!("value {} was {told}, but reading its offset now returns CORRUPT_MESSAGE", slot.value),
+                    false => format!("value {} was {told} but is now missing", slot.value),
                 };
                 Violation {
                     rule: Rule::Lost,
@@ -327,14 +330,14 @@ impl History {
         let known: Vec<_> = self.topics.iter().map(|(id, topic)| (*id, topic.delete_sent, topic.deleted)).collect();
         for (id, delete_sent, deleted) in known {
             match topics.contains(&id) {
-                false if !delete_sent => self.break_general(Rule::Topic, format!("topic {} is gone", name(id))),
-                true if deleted => self.break_general(Rule::Topic, format!("topic {} is back", name(id))),
+                false if !delete_sent => self.break_general(Rule::Topic, format!("topic {} has disappeared without being deleted", name(id))),
+                true if deleted => self.break_general(Rule::Topic, format!("deleted topic {} has reappeared", name(id))),
                 _ => {}
             }
         }
     }
 
-    /// Judges order and holes, and gives all that was broken.
+    /// Checks every stream for reordered and skipped values, and returns the summary and all violations.
     pub fn finish(mut self) -> (Summary, Vec<Violation>) {
         let streams = std::mem::take(&mut self.streams);
         for stream in streams.values() {
@@ -344,8 +347,8 @@ impl History {
     }
 
     fn judge_stream(&mut self, stream: &Stream) {
-        // Nobody reads a deleted topic to its end, nor what a log has given up: a value that nobody has seen may be there, if
-        // there is room for it.
+        // Deleted topics and records before the log start offset are not read in full. An unobserved value may have
+        // been there if there are enough unread offsets.
         let is_deleted = self.is_delete_sent(stream.partition.topic);
         let unread = if is_deleted { i64::MAX } else { self.start(stream.partition) };
         let mut last = -1;
@@ -362,11 +365,11 @@ impl History {
             }
             unseen = 0;
             if offset <= last {
-                let what = format!("value {value} stands before one that was sent earlier, at {last}");
+                let what = format!("value {value} precedes a value that was sent earlier, which is at offset {last}");
                 self.break_rule(Rule::Order, stream.partition, offset, what);
             }
             if let Some(missing) = missing.filter(|_| stream.idempotent) {
-                let what = format!("value {value} is there, but not {missing} of the same producer before it");
+                let what = format!("value {value} is present, but the same producer's earlier value {missing} is missing");
                 self.break_rule(Rule::Hole, stream.partition, offset, what);
                 return;
             }
@@ -374,17 +377,17 @@ impl History {
         }
     }
 
-    /// Notes that `value` is at `offset`; false if that breaks a rule.
+    /// Records that `value` was observed at `offset`. Returns false if that conflicts with the history.
     fn place(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
         let sender = self.senders.range(..=value).next_back().filter(|(_, (end, _))| value < *end);
         let stream = sender.and_then(|(_, (_, stream))| self.streams.get(stream));
         if stream.is_none_or(|stream| stream.partition != partition) {
-            self.break_value(Rule::Phantom, partition, offset, value, "was never sent here".to_owned());
+            self.break_value(Rule::Phantom, partition, offset, value, "was never sent to this partition".to_owned());
             return false;
         }
         let known = self.places.get(&value).copied();
         if let Some((_, other)) = known.filter(|(_, other)| *other != offset) {
-            self.break_value(Rule::Duplicate, partition, offset, value, format!("is at {other} too"));
+            self.break_value(Rule::Duplicate, partition, offset, value, format!("also appears at offset {other}"));
             return false;
         }
         let sweep = self.sweep;
@@ -392,11 +395,11 @@ impl History {
         let slot = log.slots.entry(offset).or_insert(Slot { value, acknowledged: false, sweep });
         let (holds, was_damaged) = (slot.value, log.damaged.contains(&offset));
         if holds != value {
-            self.break_value(Rule::Changed, partition, offset, value, format!("is where value {holds} was"));
+            self.break_value(Rule::Changed, partition, offset, value, format!("replaced value {holds} at this offset"));
             return false;
         }
         if was_damaged {
-            self.break_value(Rule::Changed, partition, offset, value, "is where CORRUPT_MESSAGE was".to_owned());
+            self.break_value(Rule::Changed, partition, offset, value, "is at an offset that previously returned CORRUPT_MESSAGE".to_owned());
         }
         self.places.insert(value, (partition, offset));
         true

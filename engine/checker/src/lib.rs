@@ -1,11 +1,18 @@
-//! The history checker: judges what clients were told against what a commit log promises.
+//! The history checker: verifies client observations against the guarantees of a commit log.
 //!
-//! It is fed what clients did and saw, in the order in which they saw it, by a simulation, by clients of real
-//! processes or by a load generator, and knows none of them. Invariant: a [`Violation`] is recorded only for
-//! something that no correct log can do; whatever a client does not know (an answer that never came) may have
-//! happened or not. The rules follow Jepsen's Kafka workload: acknowledged is there at its offset (I1), nothing
-//! is there twice (I2) or was never sent (I3), an offset never changes what it holds (I4), a producer's order is
-//! kept (I5), ends never go back (I12). [`Transactions`] judges transactions (I6), [`Groups`] groups (I8).
+//! A simulation, real clients or a load generator feed it events in the order in which clients observed them. A
+//! [`Violation`] is recorded only for behaviour that no correct log could show. A request without a response may or may
+//! not have taken effect.
+//!
+//! The invariants follow Jepsen's Kafka workload:
+//! - I1: an acknowledged value stays at its offset.
+//! - I2: no value appears twice.
+//! - I3: no value appears that was never sent.
+//! - I4: the value at an offset never changes.
+//! - I5: each producer's order is preserved.
+//! - I6: transactions are atomic and isolated; see [`Transactions`].
+//! - I8: group offsets and partition ownership are consistent; see [`Groups`].
+//! - I12: end offsets never decrease.
 
 mod graph;
 mod groups;

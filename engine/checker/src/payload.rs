@@ -1,14 +1,14 @@
-//! Record values that say which value they are, and that no byte of them has changed.
+//! Self-verifying record values for tests.
 //!
-//! A value is `tag | number | length | filler`, little-endian, the filler being a function of the number: so a
-//! reader knows all its bytes. The invariant: [`read`] gives a number only for exactly what [`write`] gave.
+//! A value is `tag | number | length | filler`, little-endian. The filler is derived from the number, so a reader can
+//! verify every byte. [`read`] accepts only the exact output of [`write`].
 
 const TAG: [u8; 4] = *b"clv1";
 const HEADER_BYTES: usize = 16;
-/// The shortest value: with less filler another number would be as good.
+/// Minimum length of a value in bytes. With less filler, a corrupted number could go undetected.
 pub const SHORTEST: usize = HEADER_BYTES + 4;
 
-/// The value of this number, in `len` bytes (at least [`SHORTEST`]).
+/// Generates the value for `number`, `len` bytes long but at least [`MIN_LEN`].
 pub fn write(number: u64, len: usize) -> Vec<u8> {
     let len = len.max(SHORTEST);
     let mut out = Vec::with_capacity(len + 8);
@@ -24,20 +24,20 @@ pub fn write(number: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// The number of a value, if all its bytes are as [`write`] made them.
+/// Returns the number of `value`, or `None` if any byte differs from the output of [`write`].
 pub fn read(value: &[u8]) -> Option<u64> {
     let number = u64::from_le_bytes(value.get(4..12)?.try_into().ok()?);
     let len = u32::from_le_bytes(value.get(12..HEADER_BYTES)?.try_into().ok()?) as usize;
     (len == value.len() && write(number, len) == value).then_some(number)
 }
 
-/// The numbers of the values that begin in `bytes`, whole or not, at any alignment, with where they begin.
+/// Scans `bytes` for values, complete or not, at any alignment. Yields the position and number of each.
 pub fn find(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> + '_ {
     let starts = bytes.windows(TAG.len()).enumerate().filter(|(_, window)| *window == TAG).map(|(at, _)| at);
     starts.filter_map(|at| Some((at, u64::from_le_bytes(bytes.get(at + 4..at + 12)?.try_into().ok()?))))
 }
 
-/// SplitMix64's step: every bit of the number moves every byte of the filler.
+/// One SplitMix64 step, so that every bit of the number affects every byte of the filler.
 fn scramble(word: u64) -> u64 {
     let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,29 +1,32 @@
-//! I6: what readers are shown of transactions, judged against what was written in them.
+//! Checks the atomicity and isolation of transactions (invariant I6).
 //!
-//! Values are numbers of records, each appended once, in one transaction, to one partition: a partition is a list, and
-//! offsets are the order of its versions. A transaction may also commit an offset for its writer's own place, which
-//! counts as one more value. Invariant: a transaction has one fate, and every evidence of it (the answer to its end, a
-//! reader that is shown a value or is told that it was aborted, a committed offset) must agree; so it is seen whole or
-//! not at all.
+//! Each value is a unique number that one transaction appends to one partition, so a partition is a list whose versions
+//! are ordered by offset. A transaction may also commit a consumer offset that is private to its writer, which counts
+//! as one more value.
 //!
-//! Circles: an edge leads from T to U if U began when T's commit had been told to somebody (that is real time, and
-//! holds the order of each writer), if U read a value that T appended (wr), and, of transactions of one writer, if in
-//! one partition T's values stand before U's (ww). All of these say that T was decided before U was; a circle of them
-//! is G0 or G1c. There are no ww edges between different writers: Kafka lets their transactions append at the same
-//! time and in any order, which would be a G0 if a transaction were a moment. Nor are there rw edges: an end is
-//! answered before its markers are written, so that a read that begins later may not show it yet.
+//! Atomicity: a transaction has one outcome, and all evidence must agree with it: the commit or abort response, records
+//! read as committed or aborted, and its committed offset.
+//!
+//! Isolation: the dependency graph must have no cycle (anomalies G0 and G1c). An edge from T to U means that T was
+//! decided before U, because:
+//! - U began after T's commit was observed (real-time order, which includes each writer's own order);
+//! - U read a value that T wrote (wr); or
+//! - both have the same writer, and T's values precede U's in a partition (ww).
+//!
+//! There are no ww edges between different writers, because Kafka lets their transactions interleave freely. There are
+//! no rw edges, because a commit is acknowledged before its markers are written, so a later read may not see it yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{Graph, circles};
 use crate::{Partition, Rule, Violation};
 
-/// What one answer to a reader of committed records said.
+/// The records in one `read_committed` fetch response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// (offset, value) of records that are committed.
+    /// The (offset, value) pairs of committed records.
     pub shown: Vec<(i64, u64)>,
-    /// (offset, value) of records that the answer says were aborted.
+    /// The (offset, value) pairs of records that the response marks as aborted.
     pub hidden: Vec<(i64, u64)>,
 }
 
@@ -35,22 +38,22 @@ enum Fate {
 
 struct Transaction {
     writer: u64,
-    /// The moment at which it began: which ends had been told by then.
+    /// The logical start time: the number of transaction outcomes observed before this transaction began.
     began: u64,
-    /// Its values, and where they go.
+    /// The values that the transaction wrote, with their partitions.
     values: Vec<(u64, Partition)>,
-    /// The values of others that it was shown.
+    /// The transactions whose values this transaction read.
     read: BTreeSet<u64>,
-    /// Whether it commits an offset at its writer's own place; the offset is its number.
+    /// Whether the transaction commits its writer's consumer offset. The offset is the transaction's number.
     commits_offset: bool,
     commit_sent: bool,
-    /// Whether nobody has yet done what could end it.
+    /// True until anything happens that could end the transaction.
     surely_open: bool,
-    /// What became of it, once somebody was told, and how that was known.
+    /// The observed outcome, if any, with a description of the evidence.
     fate: Option<(Fate, &'static str)>,
 }
 
-/// The history of transactions so far.
+/// Records transaction events and checks them for violations.
 #[derive(Default)]
 pub struct Transactions {
     transactions: BTreeMap<u64, Transaction>,
@@ -58,25 +61,25 @@ pub struct Transactions {
     writers: BTreeMap<u64, u64>,
     slots: BTreeMap<(Partition, i64), u64>,
     places: BTreeMap<u64, i64>,
-    /// First offsets of transactions that are open for sure.
+    /// Acknowledged offsets of the transactions that are certainly still open, by partition.
     open: BTreeMap<Partition, BTreeMap<i64, u64>>,
-    /// (high watermark, last stable offset): the greatest that anybody was told.
+    /// The highest observed (high watermark, last stable offset) of each partition.
     ends: BTreeMap<Partition, (i64, i64)>,
-    /// The greatest offset that was shown at each writer's own place.
+    /// The highest committed consumer offset observed for each writer.
     offsets: BTreeMap<u64, u64>,
-    /// Ends that were told, in order: moment n is when the first n of them had been.
+    /// Transactions in the order in which their outcomes were observed. Logical time n follows the first n.
     told: Vec<u64>,
-    /// How many producers of each writer have been acknowledged.
+    /// Number of producer instances that each writer has successfully initialised.
     producers: BTreeMap<u64, u64>,
-    /// Records found by the sweep that is under way.
+    /// Values found by the current sweep (full re-read).
     swept: BTreeSet<u64>,
     violations: Vec<Violation>,
     read: u64,
 }
 
 impl Transactions {
-    /// A transaction begins; its number is unique, and greater than all before. `may_time_out`: whether the broker
-    /// may end it by itself.
+    /// Records the start of a transaction, whose number must exceed all earlier ones. Set `may_time_out` if the broker
+    /// may abort it on its own.
     pub fn begin(&mut self, transaction: u64, writer: u64, may_time_out: bool) {
         let begun = Transaction {
             writer,
@@ -88,21 +91,21 @@ impl Transactions {
             surely_open: !may_time_out,
             fate: None,
         };
-        assert!(self.transactions.insert(transaction, begun).is_none(), "a transaction begins once");
+        assert!(self.transactions.insert(transaction, begun).is_none(), "a transaction must begin only once");
     }
 
-    /// A value of the transaction is about to be sent for the first time.
+    /// Records that `value` is about to be sent for the first time in `transaction`.
     pub fn sent(&mut self, transaction: u64, value: u64, partition: Partition) {
         self.get(transaction).values.push((value, partition));
-        assert!(self.writers.insert(value, transaction).is_none(), "a value is sent first once");
+        assert!(self.writers.insert(value, transaction).is_none(), "a value must be recorded as sent only once");
     }
 
-    /// The transaction is about to commit an offset.
+    /// Records that the transaction is about to commit a consumer offset.
     pub fn offset_sent(&mut self, transaction: u64) {
         self.get(transaction).commits_offset = true;
     }
 
-    /// The value is acknowledged, at this offset.
+    /// Records that `value` was acknowledged at `offset`.
     pub fn acknowledged(&mut self, value: u64, offset: i64) {
         let transaction = self.writers[&value];
         let partition = self.partition_of(value);
@@ -114,13 +117,13 @@ impl Transactions {
         }
     }
 
-    /// Somebody is about to ask for the transaction's end, be it its commit.
+    /// Records that a commit (if `commit` is true) or an abort is about to be requested.
     pub fn end_sent(&mut self, transaction: u64, commit: bool) {
         self.get(transaction).commit_sent |= commit;
         self.no_longer_open(transaction);
     }
 
-    /// Its end was acknowledged.
+    /// Records that the transaction's commit or abort was acknowledged.
     pub fn ended(&mut self, transaction: u64, commit: bool) {
         let (fate, why) = match commit {
             true => (Fate::Committed, "its commit was acknowledged"),
@@ -129,7 +132,7 @@ impl Transactions {
         self.evidence(transaction, fate, why, None);
     }
 
-    /// A new producer of the writer is about to be asked for: that aborts what is open.
+    /// Records that `writer` is about to initialise a new producer, which aborts its open transactions.
     pub fn producer_sent(&mut self, writer: u64) {
         let of_writer = self.transactions.iter().filter(|(_, found)| found.writer == writer && found.surely_open);
         for transaction in of_writer.map(|(number, _)| *number).collect::<Vec<_>>() {
@@ -137,63 +140,64 @@ impl Transactions {
         }
     }
 
-    /// The writer has a new producer; gives its number among them, 1 for the first.
+    /// Records that `writer` has initialised a new producer. Returns the producer's ordinal, starting at 1.
     pub fn producer_given(&mut self, writer: u64) -> u64 {
         let given = self.producers.entry(writer).or_default();
         *given += 1;
         *given
     }
 
-    /// How many producers the writer has been given: a request of an earlier one that is sent now must be refused.
+    /// Returns how many producers `writer` has initialised. New requests from all but the latest must be rejected.
     pub fn producers(&self, writer: u64) -> u64 {
         self.producers.get(&writer).copied().unwrap_or(0)
     }
 
-    /// A request of the `number`th producer of a writer was accepted; `newest` is what [`Transactions::producers`]
-    /// gave before it was sent.
+    /// Records that a request from a writer's `number`th producer was accepted. `newest` is the value of
+    /// [`Transactions::producers`] from before the request was sent.
     pub fn accepted(&mut self, what: &str, number: u64, newest: u64) {
         if number < newest {
-            let what = format!("{what} of producer {number} was accepted, although {newest} of them had been given");
+            let what = format!("{what} from producer instance {number} was accepted after instance {newest} had fenced it");
             self.broken(Rule::Fenced, None, what);
         }
     }
 
-    /// The greatest last stable offset that anybody was told.
+    /// Returns the highest last stable offset observed so far.
     pub fn stable(&self, partition: Partition) -> i64 {
         self.ends.get(&partition).map_or(0, |ends| ends.1)
     }
 
-    /// An answer named these ends; `floor` is what [`Transactions::stable`] gave before the request was sent.
+    /// Records the high watermark and last stable offset in a response. `floor` is the value of
+    /// [`Transactions::stable`] from before the request was sent.
     pub fn ends_seen(&mut self, partition: Partition, floor: i64, high_watermark: i64, stable: i64) {
         if stable > high_watermark {
             let what = format!("the last stable offset is past the high watermark {high_watermark}");
             self.break_at(Rule::Unstable, partition, stable, None, what);
         }
         if stable < floor {
-            let what = format!("the last stable offset was {floor} before");
+            let what = format!("the last stable offset decreased from {floor}");
             self.break_at(Rule::WentBack, partition, stable, None, what);
         }
         let passed = self.open.get(&partition).and_then(|open| open.first_key_value()).filter(|open| *open.0 < stable);
         if let Some((offset, transaction)) = passed.map(|(offset, transaction)| (*offset, *transaction)) {
-            let what = format!("transaction {transaction} is open here, and the last stable offset is {stable}");
+            let what = format!("transaction {transaction} is still open at this offset, but the last stable offset is {stable}");
             self.break_at(Rule::Unstable, partition, offset, None, what);
         }
         let ends = self.ends.entry(partition).or_default();
         *ends = (ends.0.max(high_watermark), ends.1.max(stable));
     }
 
-    /// A reader of committed records was given these, up to the last stable offset that the same answer named.
+    /// Records the result of a `read_committed` fetch. `stable` is the last stable offset in the same response.
     pub fn read_committed(&mut self, partition: Partition, stable: i64, seen: &Seen) {
         self.read += (seen.shown.len() + seen.hidden.len()) as u64;
-        let cases = [(&seen.shown, Fate::Committed, "a value of it was shown as committed")].into_iter().chain([(
+        let cases = [(&seen.shown, Fate::Committed, "one of its values was read as committed")].into_iter().chain([(
             &seen.hidden,
             Fate::Aborted,
-            "a value of it was shown as aborted",
+            "one of its values was read as aborted",
         )]);
         for (records, fate, why) in cases {
             for (offset, value) in records.iter().copied() {
                 if offset >= stable {
-                    let what = format!("value {value} is read, and the last stable offset is {stable}");
+                    let what = format!("value {value} was read at or beyond the last stable offset {stable}");
                     self.break_at(Rule::Unstable, partition, offset, Some(value), what);
                 }
                 if self.place(partition, offset, value) {
@@ -203,7 +207,7 @@ impl Transactions {
         }
     }
 
-    /// A reader of everything was given these.
+    /// Records the (offset, value) pairs returned by a `read_uncommitted` fetch.
     pub fn read_uncommitted(&mut self, partition: Partition, records: &[(i64, u64)]) {
         self.read += records.len() as u64;
         for (offset, value) in records {
@@ -211,18 +215,19 @@ impl Transactions {
         }
     }
 
-    /// A transaction was itself shown these values as committed.
+    /// Records that `transaction` read the committed values in `seen`.
     pub fn read_within(&mut self, transaction: u64, seen: &Seen) {
         let read: Vec<u64> = seen.shown.iter().filter_map(|(_, value)| self.writers.get(value).copied()).collect();
         self.get(transaction).read.extend(read);
     }
 
-    /// The greatest offset that anybody was shown at the writer's own place.
+    /// Returns the highest committed consumer offset observed for `writer`, or 0.
     pub fn offset(&self, writer: u64) -> u64 {
         self.offsets.get(&writer).copied().unwrap_or(0)
     }
 
-    /// At a writer's own place this offset was shown; `floor` is what [`Transactions::offset`] gave before.
+    /// Records a fetch of the writer's committed consumer offset. `floor` is the value of [`Transactions::offset`] from
+    /// before the request was sent.
     pub fn offset_seen(&mut self, writer: u64, floor: u64, offset: u64) {
         let found = self.transactions.get(&offset).filter(|found| found.writer == writer && found.commits_offset);
         if found.is_none() {
@@ -230,14 +235,14 @@ impl Transactions {
             return;
         }
         if offset < floor {
-            self.broken(Rule::Offset, None, format!("offset {offset} of writer {writer} was {floor} before"));
+            self.broken(Rule::Offset, None, format!("the committed offset of writer {writer} decreased from {floor} to {offset}"));
         }
-        self.evidence(offset, Fate::Committed, "its offset was shown", None);
+        self.evidence(offset, Fate::Committed, "its offset commit was visible", None);
         let known = self.offsets.entry(writer).or_default();
         *known = (*known).max(offset);
     }
 
-    /// Something else that no correct broker does.
+    /// Records a violation that the caller detected.
     pub fn broken(&mut self, rule: Rule, partition: Option<Partition>, what: String) {
         self.violations.push(Violation { rule, partition, offset: -1, value: None, what });
     }
@@ -251,18 +256,18 @@ impl Transactions {
         (count(Fate::Committed), count(Fate::Aborted), self.read)
     }
 
-    /// Begins a sweep: from now on everything is read once more as committed.
+    /// Starts a sweep: a full re-read of all partitions with `read_committed`.
     pub fn begin_sweep(&mut self) {
         self.swept.clear();
     }
 
-    /// A sweep has read every partition to its end, and `offsets` are those shown at the writers' own places (0 for
-    /// none): whatever it did not find is lost.
+    /// Ends a sweep that has read every partition to its end, and reports known values that it did not find as lost.
+    /// `offsets` holds each writer's committed consumer offset, or 0 for none.
     pub fn end_sweep(&mut self, offsets: &BTreeMap<u64, u64>) {
         let missing: Vec<_> = self.places.iter().filter(|(value, _)| !self.swept.contains(value)).collect();
         let missing: Vec<_> = missing.into_iter().map(|(value, offset)| (*value, *offset)).collect();
         for (value, offset) in missing {
-            let what = format!("value {value} was told to be there");
+            let what = format!("value {value} was acknowledged or read but is now missing");
             self.break_at(Rule::Lost, self.partition_of(value), offset, Some(value), what);
         }
         let mut torn = Vec::new();
@@ -270,28 +275,29 @@ impl Transactions {
             let Some((Fate::Committed, why)) = found.fate else { continue };
             let missing = found.values.iter().find(|(value, _)| !self.swept.contains(value));
             torn.extend(missing.map(|(value, partition)| {
-                (Some(*partition), format!("transaction {number}: {why}, but value {value} is not there"))
+                (Some(*partition), format!("transaction {number}: {why}, but value {value} is missing"))
             }));
             let shown = offsets.get(&found.writer).copied().unwrap_or(0);
             if found.commits_offset && shown < *number {
-                let what = format!("transaction {number}: {why}, but the offset shown is {shown}, not its own");
+                let what = format!("transaction {number}: {why}, but the committed offset is still {shown}");
                 torn.push((None, what));
             }
         }
         torn.into_iter().for_each(|(partition, what)| self.broken(Rule::Torn, partition, what));
     }
 
-    /// Looks for circles, and gives all that was broken.
+    /// Checks for dependency cycles and returns all violations.
     pub fn finish(mut self) -> Vec<Violation> {
         for circle in circles(&self.graph()) {
             let members: Vec<_> = circle.into_iter().filter(|node| node % 2 == 0).map(|node| node / 2).collect();
-            let what = format!("transactions {members:?} each depend on the one before");
+            let what = format!("transactions {members:?} form a dependency cycle");
             self.broken(Rule::Cycle, None, what);
         }
         self.violations
     }
 
-    /// Transactions are even nodes. Odd ones are moments: 2n + 1 stands after the first n ends that were told.
+    /// Builds the dependency graph. Node 2t is transaction t, and node 2n + 1 is the logical time after the first n
+    /// observed outcomes.
     fn graph(&self) -> Graph {
         let mut graph = Graph::new();
         let committed = |number: &u64| {
@@ -327,12 +333,12 @@ impl Transactions {
     }
 
     fn get(&mut self, transaction: u64) -> &mut Transaction {
-        self.transactions.get_mut(&transaction).expect("a transaction begins first")
+        self.transactions.get_mut(&transaction).expect("a transaction must begin before it is used")
     }
 
     fn partition_of(&self, value: u64) -> Partition {
         let values = &self.transactions[&self.writers[&value]].values;
-        values.iter().find(|(sent, _)| *sent == value).expect("a value is its transaction's").1
+        values.iter().find(|(sent, _)| *sent == value).expect("a value must be listed in the transaction that wrote it").1
     }
 
     fn no_longer_open(&mut self, transaction: u64) {
@@ -343,22 +349,22 @@ impl Transactions {
         }
     }
 
-    /// Notes that `value` is at `offset`; false if that breaks a rule.
+    /// Records that `value` was observed at `offset`. Returns false if that conflicts with the history.
     fn place(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
         if !self.writers.contains_key(&value) || self.partition_of(value) != partition {
-            let what = format!("value {value} was never sent here");
+            let what = format!("value {value} was never sent to this partition");
             self.break_at(Rule::Phantom, partition, offset, Some(value), what);
             return false;
         }
         let other = *self.places.entry(value).or_insert(offset);
         if other != offset {
-            let what = format!("value {value} is at {other} too");
+            let what = format!("value {value} also appears at offset {other}");
             self.break_at(Rule::Duplicate, partition, offset, Some(value), what);
             return false;
         }
         let holds = *self.slots.entry((partition, offset)).or_insert(value);
         if holds != value {
-            let what = format!("value {value} is where value {holds} was");
+            let what = format!("value {value} replaced value {holds} at this offset");
             self.break_at(Rule::Changed, partition, offset, Some(value), what);
             return false;
         }
@@ -369,7 +375,7 @@ impl Transactions {
     fn evidence(&mut self, transaction: u64, fate: Fate, why: &'static str, at: Option<(Partition, i64, u64)>) {
         let found = self.get(transaction);
         if fate == Fate::Committed && !found.commit_sent {
-            let what = format!("transaction {transaction}: {why}, and nobody had asked to commit it");
+            let what = format!("transaction {transaction}: {why}, but its commit was never requested");
             self.break_maybe_at(Rule::Dirty, at, what);
             return;
         }
@@ -380,7 +386,7 @@ impl Transactions {
                 self.told.push(transaction);
             }
             Some((known, before)) if known != fate => {
-                let what = format!("transaction {transaction}: {why}, but before {before}");
+                let what = format!("transaction {transaction}: {why}, but earlier {before}");
                 self.break_maybe_at(Rule::Torn, at, what);
             }
             Some(_) => {}

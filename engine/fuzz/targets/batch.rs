@@ -1,11 +1,10 @@
-//! Validates what a Produce request carries for a partition, decompression and recompression included.
+//! Fuzzes the validation of produced records, including decompression and recompression.
 //!
-//! Holds: no input panics or takes memory beyond the limits that scripts/fuzz.sh sets; a batch that passes has
-//! a right CRC and exactly its records, keeps them when it is compressed anew, and passes again.
+//! No input may panic or exceed the fuzzer's memory limits. An accepted batch must have a correct CRC and record count,
+//! keep its records when recompressed, and pass validation again.
 //!
-//! The first byte chooses the topic's rules, the second how the rest becomes a batch: as it is, with length and
-//! CRC put right, or as a records section that is compressed and given a header. Else hardly an input would
-//! come past the checksum.
+//! The first input byte selects the topic config. The second selects how the rest becomes a batch: unchanged, with its
+//! length and CRC fixed, or compressed and given a header. The last two let inputs pass the checksum.
 #![no_main]
 
 use std::cell::RefCell;
@@ -16,7 +15,7 @@ use wire::record::{BatchView, Codec, Scratch, TimestampType, TopicRules, Validat
 use libfuzzer_sys::fuzz_target;
 
 const NOW: i64 = 1_700_000_000_000;
-/// What the records may take decompressed, in bytes.
+/// Maximum decompressed size of a batch, in bytes.
 const CAP: usize = 1 << 20;
 const HEADER: usize = 61;
 const LENGTH_AT: usize = 8;
@@ -43,9 +42,9 @@ fn put(batch: &mut [u8], at: usize, bytes: &[u8]) {
     batch[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-/// Gives the bytes a right length, magic and CRC.
+/// Sets the correct length, magic and CRC in `batch`.
 fn seal(batch: &mut [u8]) {
-    let length = u32::try_from(batch.len() - 12).expect("inputs are short");
+    let length = u32::try_from(batch.len() - 12).expect("fuzz inputs are smaller than 4 GiB");
     put(batch, LENGTH_AT, &length.to_be_bytes());
     put(batch, MAGIC_AT, &[2]);
     let crc = crc32c::crc32c(&batch[ATTRIBUTES_AT..]);
@@ -63,7 +62,7 @@ fn batch_of(how: u8, bytes: &[u8]) -> Vec<u8> {
             }
             batch
         }
-        // How many records the section claims to be is its first byte.
+        // The first byte is the declared record count.
         _ => {
             let codec = Codec::ALL[usize::from(how >> 2) % Codec::ALL.len()];
             let (count, section) = bytes.split_first().map_or((1, bytes), |(count, rest)| (i32::from(*count), rest));
@@ -79,16 +78,16 @@ fn batch_of(how: u8, bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The records section as it is uncompressed.
+/// Returns the batch's decompressed records section.
 fn plain(batch: &BatchView<'_>, scratch: &mut Scratch) -> Vec<u8> {
-    let codec = batch.attributes().codec().expect("a validated codec");
+    let codec = batch.attributes().codec().expect("a validated batch must have a known codec");
     let mut out = Vec::new();
-    decompress(codec, batch.records_section(), CAP, scratch, &mut out).expect("a validated section");
+    decompress(codec, batch.records_section(), CAP, scratch, &mut out).expect("a validated batch must decompress");
     out
 }
 
 fn check(validated: &Validated<'_>, input: &[u8], rules: &TopicRules, append: &Append<'_>, scratch: &mut Scratch) {
-    let view = BatchView::parse(&validated.batch).expect("a validated batch");
+    let view = BatchView::parse(&validated.batch).expect("a validated batch must parse");
     assert!(view.crc_ok());
     assert_eq!((view.total_size(), view.record_count()), (validated.batch.len(), validated.record_count));
     assert_eq!((view.max_timestamp(), view.last_offset_delta()), (validated.max_timestamp, validated.record_count - 1));
@@ -97,12 +96,12 @@ fn check(validated: &Validated<'_>, input: &[u8], rules: &TopicRules, append: &A
     let mut newest = i64::MIN;
     let mut seen = 0;
     let records = match view.records(scratch, &mut buffer, CAP) {
-        // However much a batch unpacks to, it is validated.
+        // Validation has no limit on the decompressed size, so a valid batch can exceed `CAP`.
         Err(CompressionError::TooLarge(_)) => return,
-        records => records.expect("a validated section"),
+        records => records.expect("a validated batch must decompress"),
     };
     for record in records {
-        let record = record.expect("a validated record");
+        let record = record.expect("a validated record must parse");
         assert_eq!(record.offset_delta, seen);
         record.headers().for_each(drop);
         newest = newest.max(view.base_timestamp().wrapping_add(record.timestamp_delta));
@@ -114,10 +113,10 @@ fn check(validated: &Validated<'_>, input: &[u8], rules: &TopicRules, append: &A
         None => assert_eq!(view.max_timestamp(), newest.max(-1)),
     }
 
-    let before = BatchView::parse(input).expect("its input was a batch");
-    assert_eq!(plain(&before, scratch), plain(&view, scratch), "the records are the producer's");
+    let before = BatchView::parse(input).expect("accepted input must parse as a batch");
+    assert_eq!(plain(&before, scratch), plain(&view, scratch), "validation must not change the records");
     if validated.log_append_time_ms.is_none() {
-        let again = validate(&validated.batch, rules, append, scratch).expect("what passed passes again");
+        let again = validate(&validated.batch, rules, append, scratch).expect("a validated batch must pass validation again");
         assert_eq!(again.batch, validated.batch);
     }
 }
@@ -131,7 +130,7 @@ fuzz_target!(|data: &[u8]| {
     let (rules, input) = (rules(*choice), batch_of(*how, bytes));
     let append = Append { origin: Origin::Client { produce_version: 12 }, now_ms: NOW, partition: &"t-0" };
     SCRATCH.with_borrow_mut(|scratch| {
-        // As a reader of the log meets them, unvalidated.
+        // Also parse the input without validation, as a log reader does.
         for batch in batches(&input) {
             let Ok(batch) = batch else { break };
             let mut buffer = Vec::new();

@@ -1,8 +1,8 @@
-//! Puts a file into a data directory, and reads both as `corelog log` does: by the decoders, the walk through the journal and the
-//! scan of segments that a start and readers use.
+//! Fuzzes the on-disk formats. Replaces one file in a data directory and inspects both as `corelog log` does, which
+//! exercises the decoders and the journal and segment scans used by recovery and reads.
 //!
-//! Holds: whatever is in a segment, an index, a journal, a checkpoint or the metadata log, nothing panics or takes memory out
-//! of proportion. The first byte chooses the file (`directory.rs`). Checksums are all 0 here (`crc32c`).
+//! No content of a segment, index, journal, checkpoint or metadata log may cause a panic or excessive memory use. The
+//! first input byte selects the file. All checksums are 0, because `crc32c` is stubbed.
 #![no_main]
 
 use corelog_fuzz::Directory;

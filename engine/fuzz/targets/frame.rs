@@ -1,14 +1,14 @@
-//! Cuts a stream of bytes into frames, however it arrives.
+//! Fuzzes the splitting of a byte stream into frames.
 //!
-//! Holds: the frames and the error do not depend on how the stream is cut; the bytes handed out are those
-//! that came in; an error leaves the buffer as it was. The first byte chooses the pieces, the second the limit.
+//! The frames and any error must not depend on how the stream is chunked, no bytes may be lost, and an error must leave
+//! the buffer unchanged. The first input byte selects the chunk size, and the second the frame size limit.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
 use wire::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
 use libfuzzer_sys::fuzz_target;
 
-/// The frames of `stream`, what is left, and the error that ended it.
+/// Feeds `stream` in chunks of `piece` bytes. Returns the frames, the leftover bytes and the first error.
 fn cut(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option<FrameError>) {
     let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
     let mut error = None;
@@ -20,7 +20,7 @@ fn cut(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(found) => {
-                    assert_eq!(buffer.len(), before, "an error takes nothing");
+                    assert_eq!(buffer.len(), before, "an error must not consume input");
                     assert_eq!(announced_size(&buffer, max), Err(found));
                     error = Some(found);
                 }
@@ -37,6 +37,6 @@ fuzz_target!(|data: &[u8]| {
     let pieces = cut(stream, usize::from(*piece).max(1), max);
     assert_eq!((&whole, &rest, error), (&pieces.0, &pieces.1, pieces.2));
     let handed_out: usize = whole.iter().map(|frame| PREFIX_BYTES + frame.len()).sum();
-    assert_eq!(handed_out + rest.len(), stream.len(), "no byte is lost");
+    assert_eq!(handed_out + rest.len(), stream.len(), "every input byte must be in a frame or still buffered");
     assert!(whole.iter().all(|frame| frame.len() <= max));
 });

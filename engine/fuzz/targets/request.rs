@@ -1,7 +1,7 @@
-//! Reads a request, header and body, of any API in any version.
+//! Fuzzes the decoding of request headers and bodies for every API and version.
 //!
-//! Holds: no input panics or takes memory out of proportion to it (the limits that scripts/fuzz.sh sets); what
-//! was read can be written, and is then read as the same.
+//! No input may panic or exceed the fuzzer's memory limits. A decoded request must survive a round trip through the
+//! encoder.
 #![no_main]
 
 use wire::protocol::messages::*;
@@ -13,9 +13,9 @@ macro_rules! read_and_write {
         let Ok(message) = $type::decode($decoder, $version) else { return };
         let written = write(|e| message.encode(e, $version));
         let mut decoder = Decoder::new(&written);
-        let again = $type::decode(&mut decoder, $version).expect("what was written can be read");
-        assert_eq!(decoder.finish(), Ok(()), "all that was written is read");
-        // The bytes and not the values, because a value may hold a number that is not equal to itself.
+        let again = $type::decode(&mut decoder, $version).expect("an encoded request must decode");
+        assert_eq!(decoder.finish(), Ok(()), "decoding must consume the whole encoded request");
+        // Compare bytes rather than values, because a request may contain NaN.
         assert_eq!(write(|e| again.encode(e, $version)), written);
     }};
 }
@@ -23,10 +23,10 @@ macro_rules! read_and_write {
 fn write(encode: impl FnOnce(&mut Encoder)) -> bytes::Bytes {
     let mut encoder = Encoder::new();
     encode(&mut encoder);
-    encoder.finish_contiguous().expect("what was read can be written")
+    encoder.finish_contiguous().expect("a decoded request must encode")
 }
 
-/// A function for each API, chosen by a match that the compiler holds against the list of APIs.
+/// Generates a fuzz function per API. The exhaustive match makes the compiler check that no API is missing.
 macro_rules! apis {
     ($($api:ident => $request:ident;)*) => {
         fn body(api_key: ApiKey, decoder: &mut Decoder<'_>, version: i16) {

@@ -1,4 +1,5 @@
-//! What strangers and operators give the parsers of security: no input panics, and none but the right password is let in.
+//! Fuzzes the security parsers that handle input from unauthenticated clients and operators. No input may panic, and
+//! only the correct password may authenticate.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -17,10 +18,10 @@ static SASL: LazyLock<Sasl> = LazyLock::new(|| {
         ("sasl.jaas.config", "PlainLoginModule required user_a=b;"),
         ("sasl.oauthbearer.jwks.endpoint.url", "https://never.invalid/"),
     ];
-    Sasl::new(&Scope::of_all(&configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into())).expect("they are right")
+    Sasl::new(&Scope::of_all(&configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into())).expect("the SASL configuration must be valid")
 });
 
-// The first byte says whose input it is. A line end parts two of them.
+// The first byte selects the parser. A newline separates multiple inputs.
 fuzz_target!(|data: &[u8]| {
     let Some((kind, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
@@ -28,7 +29,7 @@ fuzz_target!(|data: &[u8]| {
     match usize::from(kind % 10) {
         mechanism @ 0..4 => exchange(Exchange::Begun(SASL.mechanisms[mechanism].0), data),
         4 => {
-            drop(SASL.validator.as_ref().expect("it has one").jwks.take(first.as_bytes()));
+            drop(SASL.validator.as_ref().expect("OAUTHBEARER must have a token validator").jwks.take(first.as_bytes()));
             exchange(Exchange::Begun(SASL.mechanisms[3].0), second.as_bytes());
         }
         5 => drop(jaas_options(&text)),

@@ -1,52 +1,71 @@
-//! How listed controllers found one cluster.
+//! Model of how the listed controllers bootstrap exactly one cluster.
 //!
-//! | | rule |
-//! |---|---|
-//! | F0 | Identity (node id, random directory id, the list it was started with) is durable before the first byte is sent. A blank directory does not start with another list: empty it first. |
-//! | F1 | A hello carries ids, list, blank or founding record, the peer's nonce. Unequal lists between blank nodes: both say so and wait. |
-//! | F2 | The smallest listed id, blank, collects the directories of all listed nodes; then, with a nonce drawn after it knew them all, asks each again. Only if all answer "blank, same directory, same list" it stores P durably, then offers it. |
-//! | F3 | A blank node accepts P iff its (node, directory) is in P, the lists are equal, and the offer carries its current nonce: new at each start and at each answer in a second round. Stores, flushes, answers. Every live holder offers P to P's blank directories. A directory never holds a second P. |
-//! | F4 | A holder starts Raft at once, P's directories as voters. |
-//! | F5 | A blank listed node whose directory is not in P becomes a learner; F2 already keeps it from founding. |
-//! | F6 | `abort-bootstrap` only while all of P's nodes are heard, too few of its directories are left (another directory, or another P), and the own Raft log has no entry. New directory id. With an entry it is a lost quorum: `force-standalone`. |
-//! | F7 | After founding the list is an address hint. |
-//! | F8 | A blank node whose list is itself alone listens first, and does not found if a node of a cluster comes for it. This only takes behaviours away, and proves nothing: the others may be down. |
+//! P is the bootstrap record, which names each initial voter's directory. A *holder* is a node that has stored P. A
+//! node is *empty* if it has stored no such record. The *list* is the controller list that a node was started with.
 //!
-//! Not covered: more than three nodes, and lists whose majorities do not meet. An old disk that comes back in a half-done founding
-//! splits it (`old-disk-returns-splits`).
+//! # Rules
 //!
-//! Abstractions, each of which only adds behaviours: a message once sent may be delivered at any later time
-//! and again, to whoever does not ask for its nonce; an answer in a confirming round counts from the moment it
-//! was made, an offer from when it was sent; crash and start are free. Directory ids are
-//! generations of a node's disk. Of Raft there is: a candidate needs votes of a majority of P's directories,
-//! its first entry goes to other holders, and it is committed when a majority of P's directories have it.
+//! - **F0** A node's identity (node id, random directory id and list) is durable before it sends anything. A directory
+//!   without P cannot be started with a different list; it must be wiped first.
+//! - **F1** A hello carries the ids, the list, P if the node holds it, and the peer's nonce. Empty nodes with different
+//!   lists both report the mismatch and wait.
+//! - **F2** The empty node with the lowest listed id (the initiator) collects the directory ids of all listed nodes. It
+//!   then draws a new nonce and queries each node again. Only if all confirm that they are empty, with the same
+//!   directory and list, does it store P durably and then offer it.
+//! - **F3** An empty node accepts P if and only if P names its node and directory, the lists are equal, and the offer
+//!   carries its current nonce. The nonce changes at each start and each second-round response. The node stores and
+//!   flushes P before responding. Every running holder offers P to P's empty directories. A directory never holds a
+//!   second P.
+//! - **F4** A holder starts Raft immediately, with P's directories as voters.
+//! - **F5** An empty listed node whose directory is not in P becomes a learner. F2 already prevents it from
+//!   bootstrapping.
+//! - **F6** `abort-bootstrap` is allowed only while all of P's nodes are reachable, fewer than a majority of P's
+//!   directories remain (the others were replaced or hold another P), and the local Raft log is empty. It assigns a new
+//!   directory id. If the log has an entry, the quorum is lost and needs `force-standalone`.
+//! - **F7** After bootstrap, the list is only an address hint.
+//! - **F8** An empty node that lists only itself listens first, and does not bootstrap if a cluster member contacts it.
+//!   This only removes behaviours and guarantees nothing, since the other nodes may be down.
+//!
+//! # Limitations
+//!
+//! The model does not cover more than three nodes, or lists whose majorities do not intersect. An old disk that returns
+//! during an unfinished bootstrap can split the cluster (`old-disk-returns-splits`).
+//!
+//! # Abstractions
+//!
+//! Each abstraction only adds behaviours. A message may be delivered repeatedly and at any later time, unless the
+//! receiver checks its nonce. A second-round response counts from when it was made, and an offer from when it was sent.
+//! Crashes and restarts are unlimited. Directory ids are generations of a node's disk.
+//!
+//! Raft is reduced to its first entry: a candidate needs votes from a majority of P's directories, replicates the entry
+//! to other holders, and commits it once a majority of P's directories have it.
 
 use crate::{Run, Size};
 use stateright::{Model, Property};
 
 pub const N: usize = 3;
-const P: usize = 5; // foundings that a state can name
+const P: usize = 5; // maximum bootstrap records per state
 const NONE: u8 = 9;
 const EVERYONE: u8 = 0b111;
-const ALONE: u8 = 0b100; // node 2 was given a list of its own
+const ALONE: u8 = 0b100; // a list that contains only node 2
 
 pub mod bug {
     crate::bugs! {
-        0 STALE_HELLO "stale-hello" "as proposed: a blank hello counts whenever it was sent";
-        1 ONE_ROUND "one-round" "hellos are fresh for the founder's process, but not asked for anew once all are known";
-        2 OFFER_EARLY "offer-before-durable" "F2: the founder acts on P before P is durable";
+        0 STALE_HELLO "stale-hello" "F2: an empty node's hello counts regardless of its age";
+        1 ONE_ROUND "one-round" "F2: the initiator uses fresh hellos but skips the second round";
+        2 OFFER_EARLY "offer-before-durable" "F2: the initiator acts on P before P is durable";
         3 BY_NODE "accept-by-node" "F3: a node accepts P if its node id is named, whatever its directory";
         4 LISTS "lists-not-compared" "F1: lists are not compared";
-        5 HOLDER_ACCEPTS "holder-accepts" "F3: a holder without an entry accepts another founding";
-        6 NO_REOFFER "founder-alone-offers" "F3: only the founder's own directory offers P";
-        7 ABANDON_UNCHECKED "abandon-unchecked" "F6: abandoned although P's directories still make a majority";
-        8 ABANDON_KEEPS "abandon-keeps-directory" "F6: the directory id stays";
-        9 ABANDON_ENTRY "abandon-with-entry" "F6 as proposed: refused only where the commit is known, not where an entry is";
-        10 MAJORITY "found-with-majority" "F2: blank hellos of a majority of the list suffice";
-        11 IDENTITY "identity-not-durable" "F0: a crash of a blank node loses its directory id";
+        5 HOLDER_ACCEPTS "holder-accepts" "F3: a holder without an entry accepts another bootstrap record";
+        6 NO_REOFFER "founder-alone-offers" "F3: only the initiator's directory offers P";
+        7 ABANDON_UNCHECKED "abandon-unchecked" "F6: the bootstrap is aborted although a majority of P's directories remain";
+        8 ABANDON_KEEPS "abandon-keeps-directory" "F6: an abort keeps the directory id";
+        9 ABANDON_ENTRY "abandon-with-entry" "F6: an abort is allowed with an entry that is not known to be committed";
+        10 MAJORITY "found-with-majority" "F2: hellos from a majority of the list suffice";
+        11 IDENTITY "identity-not-durable" "F0: an empty node loses its directory id in a crash";
         14 OLD_DISK "old-disk-returns" "a fault outside F0-F7: a disk that was replaced comes back";
-        13 LATE_OFFER "late-offer" "F3 as proposed: an offer is accepted whenever it was sent, also by a disk that is gone";
-        12 SEEN_LOSS "abandon-without-all-heard" "F6: a directory that is not heard counts as lost";
+        13 LATE_OFFER "late-offer" "F3: an offer is accepted regardless of its age, even from a lost disk";
+        12 SEEN_LOSS "abandon-without-all-heard" "F6: an unreachable directory counts as lost";
     }
 }
 use bug::*;
@@ -54,13 +73,13 @@ use bug::*;
 #[derive(Clone, Copy, Debug)]
 pub struct Cfg {
     name: &'static str,
-    disks: u8,     // disks replaced in all
-    foundings: u8, // at most this many are created
-    gone: bool,    // the node with the smallest id may be lost for good
+    disks: u8,     // maximum disk replacements
+    foundings: u8, // maximum bootstrap records created
+    gone: bool,    // node 0 may fail permanently
     lists: bool,   // node 2 may have another list
     live: bool,
     returns: bool,    // a disk that was replaced may come back
-    split_only: bool, // look for two clusters alone
+    split_only: bool, // check only for a split into two clusters
     bugs: u64,
 }
 
@@ -68,16 +87,16 @@ pub struct Cfg {
 pub struct Node {
     disk: u8,  // directory id
     list: u8,  // bound to the directory (F0)
-    holds: u8, // founding + 1
+    holds: u8, // index of the stored bootstrap record + 1, or 0
     entry: bool,
     up: bool,
     gone: bool,
-    offered: u8, // foundings offered under this node's nonce: a new one at each start and each confirming answer
+    offered: u8, // mask of the records offered under this node's current nonce (F3)
     volatile: bool, // planted: P is not flushed yet
-    held: u8,    // ghost: what this directory held first
+    held: u8,    // ghost state: the record this directory has held
     newest: u8,
-    old: Option<(u8, u8, bool, u8)>, // the disk that was replaced: its disk, holds, entry, held
-    said: u8,                        // directories of this node that said a blank hello
+    old: Option<(u8, u8, bool, u8)>, // the replaced disk: (disk, holds, entry, held)
+    said: u8,                        // mask of this node's directories that sent a hello while empty
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -85,9 +104,9 @@ pub struct Founding {
     list: u8,
     dirs: [u8; N],
     committed: bool,
-    quorum: u8, // ghost: who had the entry when it was committed
-    lost: u8,   // ghost: whose disk was replaced
-    left: u8,   // ghost: who abandoned it
+    quorum: u8, // ghost state: nodes that had the entry at commit
+    lost: u8,   // ghost state: nodes whose disk was replaced
+    left: u8,   // ghost state: nodes that aborted this bootstrap
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -96,7 +115,7 @@ pub struct State {
     founding: [Founding; P],
     created: u8,
     disks: u8,
-    // The founder's process (node 0; a list of one needs none).
+    // In-memory state of the initiator, node 0. A single-node list needs none.
     heard: [u8; N],
     round: bool,
     fresh: u8,
@@ -140,7 +159,7 @@ impl Cfg {
         self.bugs & b != 0
     }
 
-    /// The node is the voter that P names at this place.
+    /// Returns true if record `p` names node `n` with its current directory.
     fn is_named(&self, s: &State, p: usize, n: usize) -> bool {
         let f = &s.founding[p];
         f.list & (1 << n) != 0 && (f.dirs[n] == s.node[n].disk || self.bug(BY_NODE))
@@ -151,7 +170,7 @@ impl Cfg {
         nodes(s.founding[p].list).filter(move |&n| s.node[n].holds == p as u8 + 1 && me.is_named(&s, p, n))
     }
 
-    /// Directories of P that hold it or may still come to.
+    /// Counts the directories of record `p` that hold it or may still accept it, as far as a node can observe.
     fn possible(&self, s: &State, p: usize) -> u32 {
         let open = |&n: &usize| {
             let node = &s.node[n];
@@ -161,7 +180,7 @@ impl Cfg {
         nodes(s.founding[p].list).filter(open).count() as u32
     }
 
-    /// As [`Cfg::possible`], knowing all disks: what is true, not what is heard.
+    /// Like [`Cfg::possible`], but uses the actual state of all disks, including unreachable ones.
     fn truly_possible(&self, s: &State, p: usize) -> u32 {
         let open = |&n: &usize| {
             self.is_named(s, p, n) && !s.node[n].gone && (s.node[n].holds == 0 || s.node[n].holds == p as u8 + 1)
@@ -176,7 +195,7 @@ impl Cfg {
         self.forget(s, n);
     }
 
-    /// The process's memory is gone.
+    /// Clears the in-memory state of node `n`.
     fn forget(&self, s: &mut State, n: usize) {
         if n == 0 {
             (s.heard, s.round, s.fresh) = ([NONE; N], false, 0);
@@ -201,7 +220,7 @@ impl Cfg {
             let quorum = self.holders(s, p).filter(|&n| s.node[n].entry).fold(0u8, |m, n| m | 1 << n);
             if !s.founding[p].committed && quorum.count_ones() >= majority(s.founding[p].list) {
                 (s.founding[p].committed, s.founding[p].quorum) = (true, quorum);
-                // F-safety: another founding that was committed is excused only if every disk that committed it is lost.
+                // Safety: a second bootstrap may commit only if every disk that committed the first is lost.
                 let lives = |f: &Founding| f.committed && f.list == s.founding[p].list && f.quorum & !f.lost != 0;
                 s.split |= (0..s.created as usize).any(|o| o != p && lives(&s.founding[o]));
             }
@@ -280,7 +299,7 @@ impl Cfg {
                 (s.node[0].up, s.node[0].gone) = (false, true);
                 self.forget(&mut s, 0);
             }
-            // The first round: from whenever. Lists are compared (F1).
+            // First round: a hello of any age counts if the lists match (F1).
             Act::Hear(n, disk) => {
                 let (n, f) = (n as usize, s.node[0]);
                 let now = up(n) && s.node[n].holds == 0 && s.node[n].disk == disk;
@@ -291,7 +310,7 @@ impl Cfg {
                 }
                 (s.heard[n], s.round, s.fresh) = (disk, false, 0);
             }
-            // The second: a new nonce, once all directories are known.
+            // Second round: draw a new nonce once all directories are known.
             Act::Round => {
                 let f = s.node[0];
                 let heard = nodes(f.list).filter(|&n| n != 0 && s.heard[n] != NONE).count() as u32 + 1;
@@ -378,7 +397,7 @@ impl Cfg {
                 }
                 let p = node.holds as usize - 1;
                 let voters: Vec<usize> = self.holders(&s, p).filter(|&v| up(v) && !s.node[v].entry).collect();
-                // Who has the entry does not vote for one who lacks it.
+                // A node with the entry does not vote for a node without it.
                 if voters.len() < majority(s.founding[p].list) as usize || !voters.contains(&n) {
                     return None;
                 }
@@ -426,8 +445,8 @@ impl Cfg {
         })
     }
 
-    /// All listed nodes stay up with the disks that they have: the founding completes, where F6 says so after
-    /// an operator's `abort-bootstrap`; or a founding that may be committed has lost too many disks, and that is said.
+    /// Checks liveness when all listed nodes stay up with their current disks. The bootstrap must complete, after
+    /// `abort-bootstrap` where F6 allows it, unless a possibly committed bootstrap has lost its majority.
     fn heals(&self, start: &State) -> bool {
         if start.node.iter().any(|n| n.gone || n.list != EVERYONE) {
             return true;
@@ -459,14 +478,14 @@ impl Cfg {
             });
             (0..N as u8).for_each(|n| (0..N as u8).for_each(|m| ignore(go(&mut s, Act::Append(m, n)))));
             if self.complete(&s) {
-                // Without a lost disk nobody may have to ask an operator.
+                // An operator must not be needed unless a disk was lost.
                 return !(s.operator && self.disks == 0);
             }
             if s == before && !(0..N as u8).any(|n| go(&mut s, Act::Abandon(n))) {
                 break;
             }
         }
-        // An entry that may be committed, and too few disks: no founding any more, but a lost quorum.
+        // With a possibly committed entry and too few disks, this is a lost quorum rather than a failed bootstrap.
         let lost = |f: &Founding| f.list.count_ones() - f.lost.count_ones() < majority(f.list);
         s.node.iter().any(|n| n.entry && lost(&s.founding[n.holds as usize - 1]))
     }
@@ -477,7 +496,7 @@ impl Model for Cfg {
     type Action = Act;
 
     fn init_states(&self) -> Vec<State> {
-        // All nodes are started late: they begin down.
+        // Nodes begin stopped, so that they can start in any order.
         let node = Node { list: EVERYONE, ..Node::default() };
         let s = State { node: [node; N], heard: [NONE; N], disks: self.disks, ..State::default() };
         let mut alone = s;
@@ -518,13 +537,13 @@ impl Model for Cfg {
     fn properties(&self) -> Vec<Property<Self>> {
         let mut all: Vec<Property<Self>> = vec![
             Property::always(
-                "one cluster: no second founding is committed while a disk of the first lives",
+                "one cluster: no second bootstrap commits while a disk of the first exists",
                 |_, s: &State| !s.split,
             ),
             Property::always("no quorum without the committed entry is elected", |_, s: &State| !s.forgotten),
-            Property::always("a directory never holds two foundings", |_, s: &State| !s.two),
+            Property::always("a directory never holds two bootstrap records", |_, s: &State| !s.two),
             Property::always("P names no directory of another list", |_, s: &State| !s.foreign),
-            Property::always("a committed founding loses a majority by disks alone", |c: &Cfg, s: &State| {
+            Property::always("a committed bootstrap loses its majority only through disk loss", |c: &Cfg, s: &State| {
                 (0..s.created as usize).all(|p| {
                     let f = &s.founding[p];
                     let gone = f.lost | s.node[0].gone as u8;
@@ -534,7 +553,7 @@ impl Model for Cfg {
             }),
         ];
         if self.bugs & (STALE_HELLO | ONE_ROUND | LATE_OFFER) == 0 {
-            all.push(Property::always("two foundings of a list are never held at one time", |_, s: &State| {
+            all.push(Property::always("two bootstrap records for one list are never held at once", |_, s: &State| {
                 let held = |n: &Node| n.holds != 0 && !n.gone && n.list == EVERYONE;
                 let mut held = s.node.iter().filter(|n| held(n)).map(|n| n.holds);
                 let first = held.next();
@@ -546,7 +565,7 @@ impl Model for Cfg {
         }
         if self.live {
             all.push(Property::always(
-                "with all nodes up it completes, or says what an operator must do",
+                "with all nodes up, bootstrap completes or reports the required operator action",
                 |c: &Cfg, s: &State| c.heals(s),
             ));
         }

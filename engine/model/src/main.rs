@@ -1,9 +1,12 @@
-//! Corelog's protocols, each in all of its states within some bounds; the code cites their rules by number.
+//! Bounded model checker for Corelog's protocols. The engine cites the models' rules by number.
 //!
-//! `corelog-model [all | list | NAME] [quick]`, where a name is a model's, or that of one run or planted error; `quick` leaves
-//! out what takes more than ten seconds. `corelog-model random NAME` walks through a run of the model `replication` by chance,
-//! deeper than all states can be had. `TRACE=1` shows the trace of a planted error too, `SECONDS_EACH` (300) and `STATES`
-//! bound each run.
+//! Usage: `corelog-model [all | list | NAME] [quick]`. `NAME` is a model, a run or a planted bug. `quick` skips runs
+//! that take more than ten seconds.
+//!
+//! `corelog-model random NAME` takes random walks through a run of the `replication` model, which go deeper than an
+//! exhaustive search.
+//!
+//! `TRACE=1` also prints the traces of planted bugs. `SECONDS_EACH` (default 300) and `STATES` limit each run.
 
 mod compaction;
 mod founding;
@@ -13,21 +16,21 @@ mod truncation;
 use stateright::{Checker, HasDiscoveries, Model};
 use std::time::{Duration, Instant};
 
-/// When a run is made.
+/// The cost of a run, which determines when it is selected.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 pub enum Size {
-    /// Always.
+    /// Always included.
     Quick,
-    /// Unless only the quick ones are asked for.
+    /// Included unless `quick` is given.
     Long,
-    /// By its name alone: it takes minutes and gigabytes, or has more states than anybody can go through.
+    /// Run only by name: needs minutes and gigabytes, or is too large to search exhaustively.
     Endless,
 }
 
 /// One configuration of one of the models.
 pub trait Run: Model + Send + Sync + Sized + 'static {
     fn name(&self) -> &'static str;
-    /// The run must fail: an error is planted, or it shows a rule as it was proposed.
+    /// Returns true if the run must find a violation, because it has a planted bug or a flawed variant of a rule.
     fn planted(&self) -> bool;
     fn size(&self) -> Size;
     fn line(state: &Self::State) -> String;
@@ -38,7 +41,8 @@ fn var(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default)
 }
 
-/// Breadth first until the first failure or the end; true if the outcome is the one that is wanted.
+/// Searches breadth-first until a violation, a limit or the last state. Returns true if the outcome is the expected
+/// one.
 fn check<M: Run>(model: M) -> bool
 where
     M::State: std::hash::Hash + std::fmt::Debug + Clone + PartialEq + Send + Sync,
@@ -83,7 +87,7 @@ where
     !checker.discoveries().is_empty() == planted
 }
 
-/// Runs those of one model that are asked for; gives how many there were and how many came out wrong.
+/// Checks the selected runs of one model. Returns the numbers of runs and of unexpected outcomes.
 fn run<M: Run>(model: &str, which: &str) -> (usize, usize)
 where
     M::State: std::hash::Hash + std::fmt::Debug + Clone + PartialEq + Send + Sync,
@@ -111,7 +115,7 @@ fn main() {
         let name = std::env::args().nth(2).unwrap_or_default();
         let model = replication::Model::all().into_iter().find(|model| model.name() == name);
         let seconds = var("SECONDS_EACH", 60);
-        std::process::exit(replication::random(model.expect("`list` names the runs"), seconds).into());
+        std::process::exit(replication::random(model.expect("unknown run; see `corelog-model list`"), seconds).into());
     }
     let runs = [
         run::<truncation::Cfg>("truncation", &which),
@@ -120,11 +124,11 @@ fn main() {
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
-    println!("{count} runs, {wrong} with another outcome than wanted");
+    println!("{count} runs, {wrong} with an unexpected outcome");
     std::process::exit((wrong > 0 || count == 0 && which != "list") as i32);
 }
 
-/// Planted errors: a constant, its bit and its name for each.
+/// Defines a model's planted bugs. Each entry gives a bit index, a constant, a run name and a description.
 #[macro_export]
 macro_rules! bugs { ($($i:literal $n:ident $s:literal $t:literal;)*) => {
     $(#[doc = $t] pub const $n: u64 = 1 << $i;)*

@@ -1,36 +1,38 @@
-//! Those who wait for room in a class of memory: first those who hold a part of what they need, for others wait for that
-//! part, then newcomers; each in the order in which they came.
+//! The wait queue of one memory class.
 //!
-//! The invariant: whoever there is room for has been called, and nobody else. So what is freed costs no more than a look at
-//! those who wait, however many there are, and nobody overtakes.
+//! Waiters that already hold memory come first, because others are waiting for that memory. Empty reservations follow.
+//! Each of the two groups is in arrival order.
+//!
+//! Invariant: exactly those waiters whose requests fit have been woken. Releasing memory therefore costs one pass over
+//! the queue instead of waking every waiter, and woken waiters do not race each other.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::task::Waker;
 
-/// What one who waits needs.
+/// A waiter's request for memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Need {
-    /// Bytes that it holds already.
+    /// Bytes that the waiter's reservation already holds.
     pub(super) held: usize,
-    /// Bytes that it waits for.
+    /// Additional bytes requested.
     pub(super) more: usize,
-    /// Whether its turn is as good as room.
+    /// True if the waiter also accepts the overdraft, the exclusive right to exceed the limit.
     pub(super) takes_turn: bool,
 }
 
-/// What there is for those who wait.
+/// A snapshot of a class's usage, from which memory is granted to waiters.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
     pub(super) limit: usize,
     pub(super) used: usize,
-    /// Whether one alone holds all that is used, or nobody holds any.
+    /// True if at most one reservation holds memory in the class.
     pub(super) is_of_one: bool,
     pub(super) turn_is_free: bool,
 }
 
 impl Room {
-    /// Takes what is needed, if it is there.
+    /// Deducts `need` from the snapshot and returns true, if it can be granted.
     fn take(&mut self, need: Need) -> bool {
         let has_room = self.used.saturating_add(need.more) <= self.limit || self.is_of_one && self.used == need.held;
         let has_turn = !has_room && need.takes_turn && self.turn_is_free;
@@ -47,7 +49,7 @@ impl Room {
     }
 }
 
-/// A place in the queue; the lesser one is served first.
+/// A waiter's sort key in the queue. Smaller keys are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     is_newcomer: bool,
@@ -56,12 +58,12 @@ pub(super) struct Place {
 
 struct Waiting {
     need: Need,
-    /// Whether there is room for it that it has not taken yet.
+    /// True if memory has been offered to this waiter and not claimed yet.
     is_called: bool,
     waker: Option<Waker>,
 }
 
-/// See the module.
+/// The reservations waiting for memory in one class, in priority order.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: RefCell<BTreeMap<Place, Waiting>>,
@@ -73,7 +75,7 @@ impl Queue {
         self.waiting.borrow().is_empty()
     }
 
-    /// Enters who is about to wait.
+    /// Adds a waiter and returns its key.
     pub(super) fn enter(&self, need: Need) -> Place {
         let place = Place { is_newcomer: need.held == 0, number: self.came.get() };
         self.came.set(place.number + 1);
@@ -81,25 +83,25 @@ impl Queue {
         place
     }
 
-    /// Whether there is room for who has that place.
+    /// Returns true if memory has been offered to the waiter at `key`.
     pub(super) fn is_called(&self, place: Place) -> bool {
         self.waiting.borrow().get(&place).is_some_and(|waiting| waiting.is_called)
     }
 
-    /// Waits on; whether it had been called, in vain.
+    /// Registers `waker` and clears the waiter's grant. Returns true if it had a grant that it could not use.
     pub(super) fn wait(&self, place: Place, waker: &Waker) -> bool {
         let mut waiting = self.waiting.borrow_mut();
-        let waiting = waiting.get_mut(&place).expect("it has entered");
+        let waiting = waiting.get_mut(&place).expect("the waiter is in the queue");
         waiting.waker = Some(waker.clone());
         std::mem::take(&mut waiting.is_called)
     }
 
-    /// Waits no more; whether it had been called.
+    /// Removes a waiter. Returns true if it had a grant.
     pub(super) fn leave(&self, place: Place) -> bool {
         self.waiting.borrow_mut().remove(&place).is_some_and(|waiting| waiting.is_called)
     }
 
-    /// Calls those for whom there is room. A waiter that has been called and has not looked yet keeps its part of it.
+    /// Wakes the waiters whose requests fit in `capacity`. A waiter that was woken but has not run yet keeps its grant.
     pub(super) fn call(&self, mut room: Room) {
         let mut woken = Vec::new();
         for waiting in self.waiting.borrow_mut().values_mut() {

@@ -1,4 +1,4 @@
-//! CreateAcls and DeleteAcls: which records a request becomes, or why it is refused.
+//! Validates CreateAcls and DeleteAcls requests and turns them into metadata records.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use crate::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, ResourceType};
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ErrorCode, Refusal};
 
-/// Most ACLs that one request makes or removes (`AclControlManager.MAX_RECORDS_PER_USER_OP`).
+/// Maximum number of ACLs that one request may create or delete (Kafka's `AclControlManager.MAX_RECORDS_PER_USER_OP`).
 pub(crate) const MAX_CHANGES_PER_REQUEST: usize = 10_000;
 
-/// Adds ACLs; one result for each. What is there already is fine.
+/// Creates ACLs and returns one result per binding. Creating an existing ACL succeeds.
 pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -> Vec<Result<(), Refusal>> {
     let mut fresh = BTreeSet::new();
     let mut results = Vec::with_capacity(bindings.len());
@@ -26,15 +26,15 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
     results
 }
 
-/// So many ACLs are held against a filter for a cost of one (see [`crate::io::Pace`]).
+/// The number of ACL comparisons that cost one unit of the yield budget (see [`crate::io::Pace`]).
 const ACLS_PER_COST: usize = 10;
 
-/// Removes ACLs; for each filter those that it meant.
+/// Deletes ACLs. Returns the ACLs that each filter matched.
 pub(super) async fn delete(context: &mut Context<'_>, filters: &[AclFilter]) -> Vec<Result<Vec<AclBinding>, Refusal>> {
     let (mut doomed, mut told) = (BTreeSet::new(), 0);
     let mut results = Vec::with_capacity(filters.len());
     for filter in filters {
-        // Each filter is answered with all that it meant, however often that is.
+        // An ACL is reported once per matching filter, so the size of the response must be limited too.
         if let Err(refusal) = check_room(results.len().max(told)) {
             results.push(Err(refusal));
             continue;

@@ -1,8 +1,7 @@
-//! IncrementalAlterConfigs and AlterConfigs: which records a request becomes, or why it is refused.
+//! Validates IncrementalAlterConfigs and AlterConfigs requests and turns them into metadata records.
 //!
-//! A resource's changes hold together or not at all; resources do not know of each other. Only what differs
-//! becomes a record. Messages have the words of Kafka's `ConfigAdminManager`, `DynamicBrokerConfig` and
-//! `ConfigurationControlManager`.
+//! The changes to one resource are atomic, and resources are independent of each other. Only values that change produce
+//! records. Error messages match Kafka's `ConfigAdminManager`, `DynamicBrokerConfig` and `ConfigurationControlManager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +19,7 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// What it costs to look a resource's settings up and to check them (see [`crate::io::Pace`]).
+/// The yield budget cost of looking up and validating one resource's configs (see [`crate::io::Pace`]).
 const RESOURCE_COST: usize = 10;
 
 type Results = Vec<(ConfigResource, Result<(), Refusal>)>;
@@ -55,7 +54,7 @@ pub(super) async fn replace(
     each(context, resources, validate_only, replacement).await
 }
 
-/// Finds the whole new settings of each resource, checks them, and records what differs.
+/// Computes each resource's full new configs with `new_configs`, validates them, and emits records for the differences.
 async fn each<C>(
     context: &mut Context<'_>,
     resources: &[(ConfigResource, Vec<C>)],
@@ -100,7 +99,7 @@ fn records(
     Ok(records)
 }
 
-/// A value that was longer before there was a bound may stay.
+/// Checks the length of a changed value. Longer values stored before the limit existed may stay.
 fn check_length(value: &str) -> Result<(), Refusal> {
     if value.len() <= MAX_VALUE_BYTES {
         return Ok(());
@@ -111,13 +110,13 @@ fn check_length(value: &str) -> Result<(), Refusal> {
     Err(Refusal::new(ErrorCode::InvalidConfig, why))
 }
 
-/// The longest name of a group or of a subscription to metrics, in bytes.
+/// Maximum length of a group id or client metrics subscription name, in bytes.
 const MAX_RESOURCE_NAME_BYTES: usize = 32 << 10;
 
-/// What a resource's name stands for.
+/// A config resource resolved against the image.
 struct Target<'a> {
     kind: Kind,
-    /// Its settings now.
+    /// The configs currently set on the resource.
     current: Configs,
     broker: BrokerValues<'a>,
     /// Whether `eligible.leader.replicas.version` is above 0.
@@ -156,7 +155,7 @@ impl<'a> Target<'a> {
             ConfigResource::ClientMetrics(name) => Target::of_resource(context, ResourceKind::ClientMetrics, name),
             ConfigResource::Group(name) => Target::of_resource(context, ResourceKind::Group, name),
             ConfigResource::BrokerLogger(_) => {
-                let why = "The levels of loggers are set at the start, by CORELOG_LOG.";
+                let why = "Log levels cannot be changed at runtime. Set CORELOG_LOG and restart the broker.";
                 Err(Refusal::new(ErrorCode::InvalidRequest, why))
             }
             ConfigResource::Other { kind, .. } => {
@@ -177,8 +176,8 @@ impl<'a> Target<'a> {
         Ok(Target { kind: Kind::Resource(kind, name.to_owned()), current, broker, has_eligible_leaders: false })
     }
 
-    /// A broker's configs must be such that a running broker can take them. Each name comes with whether it gets a
-    /// value.
+    /// For a broker resource, checks that the configs can be changed at runtime. Each item of `changed` is (whether a
+    /// value is set rather than deleted, config name).
     fn check_dynamic<'n>(&self, changed: impl Iterator<Item = (bool, &'n str)>) -> Result<(), Refusal> {
         let Kind::Broker(broker) = self.kind else {
             return Ok(());
@@ -206,7 +205,8 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// While replicas out of sync may be eligible, all must know how many had to be in sync.
+    /// Rejects removing the cluster-wide `min.insync.replicas` while ELR is enabled, because all nodes must agree on
+    /// the value.
     fn check_kept(&self, configs: &Configs) -> Result<(), Refusal> {
         let is_removed = matches!(self.kind, Kind::Broker(None))
             && self.current.contains_key(MIN_INSYNC_REPLICAS)
@@ -232,7 +232,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// A config's type, and its value when this resource does not set it; `None` if there is no such config.
+    /// Returns a config's type and the value it has if this resource does not set it, or `None` if the config is
+    /// unknown.
     fn inherited(&self, name: &str) -> Option<(ConfigType, String)> {
         match &self.kind {
             Kind::Resource(kind, _) => {
@@ -312,7 +313,7 @@ fn changed(target: &Target<'_>, changes: &[ConfigChange]) -> Result<Configs, Ref
     Ok(configs)
 }
 
-/// The list in force with elements added or taken out.
+/// Applies an APPEND or SUBTRACT to the effective value of a list config, and returns the new value.
 fn edited_list(target: &Target<'_>, change: &ConfigChange, value: &str) -> Result<String, Refusal> {
     let name = change.name.as_str();
     let Some((kind, inherited)) = target.inherited(name) else {

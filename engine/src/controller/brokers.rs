@@ -1,6 +1,10 @@
-//! Brokers that join, fall silent and come back: which records that becomes, for them and for their partitions.
+//! Registers, fences, unfences and unregisters brokers, and computes the resulting partition changes.
 //!
-//! When it is so, [`super::sessions`] says. Each partition's change is written out: no reader of the log derives it.
+//! [`super::sessions`] decides when to do so. Every partition change is written as an explicit record, so readers of
+//! the log never derive one.
+//!
+//! A fenced broker is *pending* while it is still in an ISR that also has an unfenced member. A *witness* is a broker
+//! proven to have outlived it, which allows its removal from that ISR.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,38 +18,42 @@ use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// So many partitions are passed for a cost of one (see [`crate::io::Pace`]).
+/// The number of visited partitions that cost one unit of the yield budget (see [`crate::io::Pace`]).
 const PARTITIONS_PER_COST: usize = 16;
 
-/// A process that wants to be its broker.
+/// A broker process's request to register with the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
-    /// What it is. Epoch, directories and standing are the controller's to say.
+    /// The broker to register. The controller sets its epoch, directories and status.
     pub broker: Broker,
-    /// Each data directory's id, with the incarnations that it knows to have used it: the last one that was registered, and all since.
+    /// For each data directory id, the incarnations known to have used the directory: the last registered one and all
+    /// later ones.
     pub directories: BTreeMap<Uuid, Vec<Uuid>>,
-    /// What its start has found wrong with its logs.
+    /// The possible data loss that the broker detected at startup.
     pub doubts: Doubts,
-    /// Whether an operator has said that its disk is gone for good. Else it may only not be mounted.
+    /// Whether the operator confirmed that the old disk is lost (`--accept-loss`). Otherwise it might just be
+    /// unmounted.
     pub is_disk_replaced: bool,
 }
 
-/// What a start has found wrong with a broker's logs.
+/// The logs of a broker that may have lost data, as detected at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Doubts {
-    /// Partitions of which it may have lost the end.
+    /// Partitions that may have lost records at the end of their log.
     pub unproved: BTreeSet<PartitionId>,
-    /// If it may have lost partitions without a trace: the only ones that it knows to have.
+    /// Set if whole partitions may have vanished. Lists the only partitions that the broker is known to have.
     pub only_known: Option<BTreeSet<PartitionId>>,
-    /// Partitions of which the journal has lost some records, and with them which epochs wrote these. It gives up its seat to have them
-    /// anew, unless that is the last one.
+    /// Partitions for which the journal lost some records and their leader epochs. The broker leaves the ISR and ELR to
+    /// replicate them again, unless it is the last electable replica.
     pub holed: BTreeSet<PartitionId>,
-    /// What its disk says of [`Profile::age`](crate::metadata::brokers::Profile::age), if that can be read.
+    /// The disk generation stored on the broker's disk, if readable; see
+    /// [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation).
     pub age: Option<u64>,
 }
 
 impl Doubts {
-    /// Whether the broker of that id has lived on since its disk was as it is.
+    /// Returns true if the disk's generation is lower than the one recorded for broker `id`, which means that the disk
+    /// was restored from an older copy.
     pub fn is_older_copy(&self, image: &MetadataImage, id: i32) -> bool {
         self.age.zip(image.profiles.get(&id)).is_some_and(|(age, profile)| age < profile.age)
     }
@@ -57,35 +65,38 @@ impl Doubts {
 }
 
 impl Registration {
-    /// Whether it has all disks as that process has left them. Nobody knows here which partition was on which.
+    /// Returns true if this process has all data directories of the `registered` incarnation. All are required, because
+    /// the controller does not know which partition was in which directory.
     pub fn succeeds(&self, registered: &Broker) -> bool {
-        // A voter that goes on alone has forgotten the processes.
+        // force-standalone resets the registered incarnations to zero.
         let knows_it = |incarnations: &Vec<Uuid>| {
             incarnations.contains(&registered.incarnation) || registered.incarnation.is_zero()
         };
-        // One that was alone has named no directories.
+        // A broker that ran in single-node mode registered no directories.
         self.directories.values().any(knows_it)
             && registered.directories.iter().all(|id| self.directories.get(id).is_some_and(knows_it))
     }
 }
 
-/// Brokers that are to be fenced, and what is known of who has outlived them (R20, R23).
+/// The brokers to fence, and the brokers proven to have outlived them (replication R20, R23: a broker leaves an ISR
+/// only after another member is proven alive).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fencing {
-    /// Each with the reason.
+    /// The brokers to fence, each with the reason.
     pub brokers: BTreeMap<i32, Fence>,
-    /// For these and for those that are fenced already: who has answered what the controller sent after their removal fell due.
+    /// For each newly or already fenced broker, the brokers that echoed a nonce issued after its removal became due.
     pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
 }
 
-/// Registers a process, fenced; gives its broker epoch (R14).
+/// Registers a new incarnation as fenced and returns its broker epoch (replication R14: an empty or older disk loses
+/// eligibility).
 pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, Refusal> {
     let (image, id) = (context.image, registration.broker.id);
     let registered = image.brokers.get(&id);
     if let Some(same) = registered.filter(|known| known.incarnation == registration.broker.incarnation) {
         return Ok(same.epoch);
     }
-    // So a leader has lost its epoch before its next process can lead.
+    // This ensures that a leader loses its leader epoch before its next incarnation can lead.
     let mut is_settled = image.is_fenced(id) && !pending(context, image).await.contains(&id);
     let mut fence = Some(Fence::Starting);
     if planted!(RegisterWhilePending) {
@@ -95,7 +106,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         (is_settled, fence) = (true, None);
     }
     if !is_settled {
-        let why = format!("The process that was broker {id} before has not been taken out of all partitions yet.");
+        let why = format!("The previous incarnation of broker {id} has not been fenced and removed from all ISRs yet.");
         return Err(Refusal::new(ErrorCode::DuplicateBrokerRegistration, why));
     }
     let is_same = registered.is_some_and(|known| registration.succeeds(known));
@@ -114,8 +125,9 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     let unseated = unseated.await;
     if last_seats > 0 && !is_intact && !registration.is_disk_replaced {
         let why = format!(
-            "Broker {id} has a blank or older data directory, and was the last one with all records of {last_seats} \
-             partition(s). Give it its own directory back, or if this is lost start it with --accept-loss, and have other leaders elected uncleanly."
+            "Broker {id} has an empty or outdated data directory, but was the last replica with all records \
+             of {last_seats} partition(s). Restore its data directory. If the data is lost, start the broker \
+             with --accept-loss and run an unclean leader election."
         );
         return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
     }
@@ -130,7 +142,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     Ok(image.offset + 1)
 }
 
-/// Forgets a broker that is gone for good.
+/// Permanently removes a stopped broker. Fails if it is the last electable replica of any partition.
 pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), Refusal> {
     let image = context.image;
     let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
@@ -142,7 +154,7 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
         return invalid("The only broker of the cluster cannot be unregistered.".to_owned());
     }
     if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
-        return invalid(format!("Broker {id} still counts as alive. Stop it first."));
+        return invalid(format!("Broker {id} is still considered alive. Stop it and wait until it is fenced."));
     }
     let mut last_seats = 0;
     let unseated = change_partitions(context, image, image.topics.values(), |_, state, change| {
@@ -153,8 +165,8 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     let unseated = unseated.await;
     if last_seats > 0 {
         return invalid(format!(
-            "Broker {id} is the last one with all records of {last_seats} partition(s). Start it again, or have other leaders \
-             elected uncleanly, or delete their topics."
+            "Broker {id} is the last replica with all records of {last_seats} partition(s). Restart it, run \
+             an unclean leader election, or delete the affected topics."
         ));
     }
     context.records.extend(unseated);
@@ -162,7 +174,8 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
-/// Fences brokers, and takes the fenced out of each ISR of which a member has outlived them. Gives those that are left pending.
+/// Fences brokers, and removes fenced brokers from every ISR in which another member is proven to have outlived them.
+/// Returns the brokers whose ISR removal is still pending.
 pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTreeSet<i32> {
     let fences = fencing.brokers.iter().filter(|(id, _)| !context.image.is_fenced(**id));
     let fences: Vec<_> = fences.map(|(id, why)| (*id, Some(*why))).collect();
@@ -193,7 +206,8 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
     pending
 }
 
-/// Unfences brokers, which lead where nobody does and they have a seat. Gives those that are pending, and stay fenced (R23).
+/// Unfences brokers, and elects them in leaderless partitions where they are electable. Returns the brokers whose ISR
+/// removal is pending (replication R23: these stay fenced).
 pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
     let pending = pending(context, context.image).await;
     let is_due = |id: &&i32| context.image.brokers.contains_key(id) && context.image.is_fenced(**id);
@@ -210,7 +224,7 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
     pending
 }
 
-/// Writes the brokers' records; gives the image with them.
+/// Emits a status record for each broker in `fences`, and returns the image with those records applied.
 fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> MetadataImage {
     let mut image = context.image.clone();
     for &(id, fence) in fences {
@@ -218,7 +232,8 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> Met
         let outlived_refusal = before.outlived_refusal || (before.fence, fence) == (Some(Fence::Refused), None);
         if outlived_refusal && !before.outlived_refusal {
             tracing::warn!(
-                "broker {id} lives although its ports refused connections (a firewall?): until it restarts, its death takes a whole lease to notice"
+                "broker {id} is alive although its ports refused connections (check firewall rules); until \
+                 it restarts, detecting its failure takes a full broker.session.timeout.ms"
             );
         }
         let record = MetadataRecord::BrokerStanding { id, standing: Standing { fence, outlived_refusal } };
@@ -228,7 +243,7 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> Met
     image
 }
 
-/// The fenced brokers that stand in an ISR beside unfenced ones.
+/// Returns the fenced brokers that are still in an ISR together with an unfenced member.
 async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> {
     let mut pending = BTreeSet::new();
     for topic in image.topics.values() {
@@ -239,7 +254,8 @@ async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> 
     pending
 }
 
-/// Goes through the partitions of these topics of the image; gives the records of what `decide` changes. It is given what begins a change.
+/// Calls `decide` for each partition of `topics` and returns records for those that changed. The third argument of
+/// `decide` starts a change of that partition.
 pub(super) async fn change_partitions<'i>(
     context: &Context<'_>,
     image: &'i MetadataImage,

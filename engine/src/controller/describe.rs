@@ -1,6 +1,6 @@
-//! What DescribeConfigs and CreateTopics show of configs: each value, where it comes from, and what it covers.
+//! Builds the config entries of DescribeConfigs and CreateTopics responses: each value with its source and synonyms.
 //!
-//! Reads an image; changes nothing. A secret's value is never in an entry.
+//! This module only reads the image. Entries never contain sensitive values.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,40 +16,40 @@ use crate::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, Valid, in
 use crate::metadata::image::MetadataImage;
 use crate::protocol::{ErrorCode, Refusal};
 
-/// One config of a resource.
+/// One config of a resource, as reported by DescribeConfigs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// Kafka's name.
+    /// The config's name in Kafka.
     pub name: Cow<'static, str>,
-    /// The value in force; `None` if there is none, it is a secret, or no answer holds it.
+    /// The effective value. `None` if it is unset, sensitive or too long for a response.
     pub value: Option<String>,
-    /// Where it comes from.
+    /// The source of the effective value.
     pub source: ConfigSource,
-    /// Whether it changes only by a restart.
+    /// Whether changing the config requires a restart.
     pub read_only: bool,
-    /// Whether it is a secret.
+    /// Whether the value is secret and therefore withheld.
     pub is_sensitive: bool,
-    /// Its type.
+    /// The data type of the value.
     pub kind: ConfigType,
-    /// All values set for it, the one in force first.
+    /// All values set for the config, in order of precedence.
     pub synonyms: Vec<ConfigSynonym>,
 }
 
-/// One value set for a config, perhaps under another name.
+/// A value set for a config at one level, possibly under another name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigSynonym {
-    /// The name under which it is set.
+    /// The config name under which the value is set.
     pub name: Cow<'static, str>,
-    /// The value as set; `None` if it is a secret, or no answer holds it.
+    /// The value as set. `None` if it is sensitive or too long for a response.
     pub value: Option<String>,
-    /// Where it is set.
+    /// The level at which the value is set.
     pub source: ConfigSource,
 }
 
-/// The configs of a resource.
+/// Returns all configs of a resource.
 ///
 /// # Errors
-/// The error that the client gets for this resource.
+/// Returns the error for the client if the resource is unknown or invalid.
 pub fn describe(
     image: &MetadataImage,
     settings: &Settings,
@@ -90,13 +90,13 @@ pub fn describe(
     }
 }
 
-/// All configs of a topic that has none of its own, sorted by name.
+/// Returns the configs of a topic without overrides, sorted by name.
 pub fn topic_defaults(image: &MetadataImage, settings: &Settings) -> Vec<ConfigEntry> {
     let entries = topic_entries(&Default::default(), &image.broker_values(settings));
     with_min_isr(entries, image.broker_min_isr(MIN_INSYNC_REPLICAS), 1)
 }
 
-/// All configs of a subscription to metrics.
+/// Returns all configs of a client metrics subscription.
 fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry> {
     let kind = ResourceKind::ClientMetrics;
     let own = image.resource_config(kind, name).cloned().unwrap_or_default();
@@ -113,7 +113,7 @@ fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry>
     entries.collect()
 }
 
-/// The one logger that there is, which holds the others' most detailed level; it is set at the start.
+/// Returns a single read-only `root` logger, with the most verbose level enabled at startup.
 fn logger_entries() -> Vec<ConfigEntry> {
     let def = ConfigDef::new("root", ConfigType::String, None, Valid::Any);
     let level = tracing::level_filters::LevelFilter::current().to_string().to_ascii_uppercase();
@@ -121,12 +121,12 @@ fn logger_entries() -> Vec<ConfigEntry> {
     vec![ConfigEntry { source, ..entry(&def, Some(level), Vec::new(), Update::Fixed) }]
 }
 
-/// All configs of a group with settings `own`.
+/// Returns all configs of a group whose overrides are `own`.
 fn group_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     let entries = ResourceKind::Group.configs().iter().map(|def| {
         let name = def.config.name;
         let value = resource_configs::resolve(def, own, broker);
-        // The broker's value passes for the default, and under the group's name.
+        // A value inherited from the broker is reported as the default, under the group config's name.
         let source = if own.contains_key(name) { ConfigSource::Group } else { ConfigSource::Default };
         let synonym = ConfigSynonym { name: name.into(), value: Some(value.clone()), source };
         entry(&def.config, Some(value), vec![synonym], Update::Dynamic)
@@ -152,7 +152,7 @@ fn check_broker(name: &str, node_id: i32) -> Result<(), Refusal> {
     }
 }
 
-/// All configs of a topic with settings `own`.
+/// Returns all configs of a topic whose overrides are `own`.
 fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     TOPIC_CONFIGS.iter().map(|def| topic_entry(def, own, broker)).collect()
 }
@@ -207,7 +207,7 @@ fn topic_entry(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &Br
     entry(&def.config, Some(in_force::resolve(def, own, broker)), synonyms, Update::Dynamic)
 }
 
-/// Adds each value set under one of `names`, level by level, then the first name's default.
+/// Appends each value set under one of `names`, in order of precedence, followed by the default of the first name.
 fn push_broker_synonyms(synonyms: &mut Vec<ConfigSynonym>, names: &[&'static str], broker: &BrokerValues<'_>) {
     for level in broker.levels() {
         for &name in names {
@@ -230,7 +230,7 @@ fn broker_entries(broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     let entries = shown.map(|def| {
         let mut synonyms = Vec::new();
         push_broker_synonyms(&mut synonyms, &broker_configs::synonyms(def.config.name), broker);
-        // A coarser unit's value stands in the synonyms, but it is not this config's value.
+        // A value set in a coarser unit appears among the synonyms, but is not this config's value.
         let value = broker.text(def.config.name).map(str::to_owned);
         entry(&def.config, value, synonyms, def.update)
     });
@@ -239,7 +239,7 @@ fn broker_entries(broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     entries.chain(others.map(|name| other_entry(name, broker.levels()))).collect()
 }
 
-/// What is set for all brokers; nothing else, as in Kafka.
+/// Returns only the cluster-wide dynamic defaults, as Kafka does.
 fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
     let level = Level { source: ConfigSource::DynamicDefaultBroker, values: &image.cluster_configs };
     let entries = level.values.iter().map(|(name, value)| {
@@ -252,8 +252,8 @@ fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
     entries.collect()
 }
 
-/// A config that is set and that the table does not have: one of a single listener, or one that nobody here knows and
-/// that may be a secret.
+/// Builds the entry for a config that is set but not in the config table: a per-listener config, or an unknown one,
+/// which is treated as sensitive.
 fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> ConfigEntry {
     let unknown = ConfigDef::new("", ConfigType::Password, None, Valid::Any);
     let def = broker_configs::find_meant(name).map_or(unknown, |def| def.config);
@@ -268,10 +268,10 @@ fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> Confi
 }
 
 fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym>, update: Update) -> ConfigEntry {
-    // Kafka keeps to itself who may do everything.
+    // Kafka does not reveal these authorizer settings.
     let is_of_rights = matches!(def.name, "super.users" | "allow.everyone.if.no.acl.found");
     let is_sensitive = def.kind == ConfigType::Password || is_of_rights;
-    // A value may be longer than an answer holds: of what was set at the start, or by an earlier version.
+    // A static value, or one stored by an earlier version, may be too long for a response.
     let is_shown = |value: &String| !is_sensitive && value.len() <= MAX_VALUE_BYTES;
     for synonym in &mut synonyms {
         synonym.value = synonym.value.take().filter(is_shown);
@@ -294,7 +294,7 @@ mod tests {
     use crate::protocol::Uuid;
 
     fn shown<'a>(entries: &'a [ConfigEntry], name: &str) -> &'a ConfigEntry {
-        entries.iter().find(|entry| entry.name == name).expect("an entry of that name")
+        entries.iter().find(|entry| entry.name == name).expect("the config has an entry")
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
     fn a_value_that_no_answer_holds_is_not_shown() {
         let long = "10000:1,".repeat(7_737);
         let settings = Settings::new(1, BTreeMap::from([("super.users".to_owned(), long.clone())]));
-        let settings = settings.expect("a start may say more than an answer");
+        let settings = settings.expect("static values may exceed the response limit");
         let (topic_id, name) = (Uuid([7; 16]), "leader.replication.throttled.replicas".to_owned());
         let mut image = MetadataImage::default();
         for record in [
@@ -333,14 +333,14 @@ mod tests {
             MetadataRecord::TopicConfig { topic_id, name: name.clone(), value: Some(long.clone()) },
             MetadataRecord::BrokerConfig { broker: Some(1), name: "ssl.cipher.suites".to_owned(), value: Some(long) },
         ] {
-            image.apply(&record).expect("an earlier version took longer values");
+            image.apply(&record).expect("long values from earlier versions still apply");
         }
         for (resource, name) in [
             (ConfigResource::Topic("t".to_owned()), &*name),
             (ConfigResource::Broker("1".to_owned()), "super.users"),
             (ConfigResource::Broker("1".to_owned()), "ssl.cipher.suites"),
         ] {
-            let entries = describe(&image, &settings, &resource).expect("a resource");
+            let entries = describe(&image, &settings, &resource).expect("the resource exists");
             let shown = shown(&entries, name);
             assert!(shown.value.is_none() && shown.synonyms[0].value.is_none(), "{name}");
         }
@@ -351,12 +351,12 @@ mod tests {
         let settings = Settings::new(1, BTreeMap::new()).expect("valid settings");
         let image = MetadataImage::default();
         let describe = |name: &str| describe(&image, &settings, &ConfigResource::Broker(name.to_owned()));
-        let entries = describe("1").expect("this broker");
+        let entries = describe("1").expect("the local broker can be described");
         let node_id = shown(&entries, "node.id");
         assert_eq!((node_id.value.as_deref(), node_id.read_only), (Some("1"), true));
         assert!(!shown(&entries, "log.retention.ms").read_only);
-        assert_eq!(describe("").expect("the cluster's defaults"), []);
-        assert_eq!(describe("2").expect_err("another broker").error, ErrorCode::InvalidRequest);
-        assert_eq!(describe("x").expect_err("no broker").error, ErrorCode::InvalidRequest);
+        assert_eq!(describe("").expect("the cluster defaults can be described"), []);
+        assert_eq!(describe("2").expect_err("another broker's id is rejected").error, ErrorCode::InvalidRequest);
+        assert_eq!(describe("x").expect_err("a non-numeric broker id is rejected").error, ErrorCode::InvalidRequest);
     }
 }

@@ -1,11 +1,11 @@
-//! Which configs of a broker may change while it runs, and by how much (`DynamicBrokerConfig` of Kafka 4.1.0).
+//! Decides which broker configs can change at runtime, and by how much (`DynamicBrokerConfig` in Kafka 4.1.0).
 //!
-//! A name may say for which listener it is meant. It may also be one that nobody here knows: as in Kafka that is kept
-//! for whoever does, shown as a secret, and changes nothing here.
+//! A config name may have a listener prefix. As in Kafka, unknown custom configs are accepted: they are stored and
+//! reported as sensitive, but have no effect.
 
 use crate::metadata::configs::broker_configs::{self, BrokerValues, Update};
 
-/// The first words of the names of Kafka 4.1's broker configs.
+/// The first components of Kafka 4.1's broker config names, sorted.
 const KAFKAS_WORDS: &[&str] = &[
     "add",
     "advertised",
@@ -72,7 +72,7 @@ const KAFKAS_WORDS: &[&str] = &[
 /// Configs that may be set for one listener on all brokers (`ClusterLevelListenerConfigs`).
 const OF_LISTENERS: &[&str] = &["max.connection.creation.rate", "max.connections", "num.network.threads"];
 
-/// Threads, whose number changes to the double or the half at most (`DynamicThreadPool`).
+/// Thread count configs. One update may at most double or halve them (Kafka's `DynamicThreadPool`).
 const THREADS: &[&str] = &[
     "background.threads",
     "log.cleaner.threads",
@@ -85,10 +85,10 @@ const THREADS: &[&str] = &[
     "remote.log.reader.threads",
 ];
 
-/// When the config of a name may change.
+/// Returns whether, and at which scope, the config `name` can be changed at runtime.
 pub(super) fn update(name: &str) -> Update {
     let Some(name) = broker_configs::of_listener(name) else {
-        // As with Kafka, a store is changed for one listener.
+        // As in Kafka, key and trust stores can only be changed per listener.
         if ["ssl.key.", "ssl.keystore.", "ssl.truststore."].iter().any(|store| name.starts_with(store)) {
             return Update::Fixed;
         }
@@ -103,17 +103,17 @@ pub(super) fn update(name: &str) -> Update {
     }
 }
 
-/// Whether a name that the table does not have is somebody else's. One that begins like one of Kafka's is not taken:
-/// Kafka has it and it means nothing here, or it is a slip. Nor is one of a mechanism of SASL, which may be a password.
+/// Returns true if a name missing from the config table is accepted as a custom config. A name with one of Kafka's
+/// prefixes is not: it is an unsupported config or a typo. Nor is a SASL mechanism config, which may hold a password.
 fn is_custom(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
     KAFKAS_WORDS.binary_search(&first).is_err() && !name.contains(".sasl.")
 }
 
-/// Checks what a change makes of the values in force.
+/// Validates a change of the effective broker configs from `current` to `updated`.
 ///
 /// # Errors
-/// The sentence for the client.
+/// Returns the error message for the client.
 pub(super) fn check_change(now: &BrokerValues<'_>, then: &BrokerValues<'_>) -> Result<(), String> {
     broker_configs::check_retention(then)?;
     broker_configs::check_addresses(then)?;

@@ -1,6 +1,6 @@
-//! Leader elections and reassignments: those that clients ask for, and those that the controller sees to by itself.
+//! Leader elections and partition reassignments, both requested by clients and automatic.
 //!
-//! Messages have the words of Kafka's `ReplicationControlManager`.
+//! Error messages match Kafka's `ReplicationControlManager`.
 
 use std::collections::BTreeSet;
 
@@ -14,31 +14,31 @@ use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// So many partitions go back to their preferred leaders at once.
+/// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
 const PREFERRED_AT_ONCE: usize = 1_000;
 
-/// Where a partition is to be.
+/// A requested reassignment of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reassignment {
     /// The topic's name.
     pub topic: String,
     /// The partition's index.
     pub partition: i32,
-    /// The brokers, the preferred leader first; `None` takes back the reassignment that is under way.
+    /// The target replicas, preferred leader first. `None` cancels the reassignment in progress.
     pub replicas: Option<Vec<i32>>,
 }
 
-/// Which replica shall lead.
+/// The type of a requested leader election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ElectionType {
-    /// The first replica.
+    /// Elects the first replica of the assignment.
     Preferred,
-    /// Any, also one that is not in sync, if there is no leader.
+    /// Elects any unfenced replica, even one that is out of sync, if the partition has no leader.
     Unclean,
 }
 
 impl ElectionType {
-    /// That of a code (`ElectionType`).
+    /// Parses the wire code of Kafka's `ElectionType`.
     pub fn from_code(code: i8) -> Option<ElectionType> {
         match code {
             0 => Some(ElectionType::Preferred),
@@ -48,7 +48,8 @@ impl ElectionType {
     }
 }
 
-/// Decides changes of partitions one after another. A partition that is named twice is changed once.
+/// Calls `decide` for each request item, collects the records and returns one result per item. A second change to the
+/// same partition is rejected.
 pub(super) async fn change_each<T>(
     context: &mut Context<'_>,
     wishes: &[T],
@@ -61,7 +62,7 @@ pub(super) async fn change_each<T>(
             if let Some(MetadataRecord::Partition { topic_id, partition, .. }) = &record
                 && !changed.insert((*topic_id, *partition))
             {
-                return Err(Refusal::new(ErrorCode::InvalidRequest, "The partition is named more than once."));
+                return Err(Refusal::new(ErrorCode::InvalidRequest, "The partition appears more than once in the request."));
             }
             context.records.extend(record);
             Ok(())
@@ -70,7 +71,7 @@ pub(super) async fn change_each<T>(
     results
 }
 
-/// Gives partitions back to their preferred leaders, where these are in sync (`auto.leader.rebalance.enable`).
+/// Moves leadership back to preferred leaders that are in sync (`auto.leader.rebalance.enable`).
 pub(super) async fn rebalance(context: &mut Context<'_>) {
     let (image, mut left) = (context.image, PREFERRED_AT_ONCE);
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
@@ -83,8 +84,8 @@ pub(super) async fn rebalance(context: &mut Context<'_>) {
     context.records.extend(changes);
 }
 
-/// Elects uncleanly where a topic allows that and nobody leads (R22), and gives internal topics that were made with fewer brokers the
-/// replicas that they are to have.
+/// Runs unclean elections for leaderless partitions of topics that allow them (replication R22: only if no electable
+/// replica is unfenced). Also adds replicas to internal topics that were created with too few brokers.
 pub(super) async fn tend(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
@@ -111,10 +112,12 @@ pub(super) async fn tend(context: &mut Context<'_>) {
     }
 }
 
-/// The record by which another replica leads a partition (rules R16 and R22 of the model `replication`).
+/// Returns the record that elects a new leader (replication R16: a clean election picks an unfenced ISR member; R22: an
+/// unclean one picks any unfenced replica).
 ///
 /// # Errors
-/// ELECTION_NOT_NEEDED if it leads already; or why no other can.
+/// ELECTION_NOT_NEEDED if the partition already has a suitable leader. Also fails if the partition is unknown or no
+/// candidate is available.
 pub fn elect(
     image: &MetadataImage,
     kind: ElectionType,
@@ -133,20 +136,20 @@ pub fn elect(
             Ok(change.led_by(preferred))
         }
         ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
-        // Whoever has a seat and is not fenced has been elected already.
+        // An unfenced ISR or ELR member would already have been elected.
         ElectionType::Unclean if state.leader != NO_LEADER => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Unclean => {
             unfenced.map(|replica| change.led_uncleanly_by(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
         }
     };
-    let state = change.map_err(Refusal::plain)?.conclude().expect("it has another leader");
+    let state = change.map_err(Refusal::plain)?.conclude().expect("electing a new leader changes the partition state");
     Ok(MetadataRecord::Partition { topic_id: known.id, partition, state })
 }
 
-/// The record that begins a reassignment or takes it back; `None` if all is as wished.
+/// Returns the record that starts or cancels a reassignment, or `None` if nothing changes.
 ///
 /// # Errors
-/// Why not.
+/// Fails if the partition is unknown, the target replicas are invalid, or the reassignment cannot be cancelled.
 pub(super) fn reassign(
     image: &MetadataImage,
     wish: &Reassignment,

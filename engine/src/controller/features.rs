@@ -1,6 +1,6 @@
-//! UpdateFeatures (KIP-584): which records a request becomes, or why it is refused.
+//! Validates UpdateFeatures requests (KIP-584) and turns them into metadata records.
 //!
-//! Messages have the words of Kafka's `FeatureControlManager`.
+//! Error messages match Kafka's `FeatureControlManager`.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use crate::metadata::min_isr::MIN_ISR_VERSION;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ErrorCode, Refusal};
 
-/// A new level of a feature.
+/// A requested change of a feature's finalized level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeatureUpdate {
-    /// The feature.
+    /// The feature name.
     pub name: String,
-    /// Its new level; 0 takes it back.
+    /// The new level. 0 disables the feature.
     pub level: i16,
     /// `FeatureUpdate.UpgradeType`: 1 upgrade, 2 safe downgrade, 3 unsafe downgrade.
     pub upgrade_type: i8,
@@ -30,7 +30,7 @@ const UPGRADE: i8 = 1;
 const SAFE_DOWNGRADE: i8 = 2;
 const UNSAFE_DOWNGRADE: i8 = 3;
 
-/// Finalises levels: all that are asked for, or none.
+/// Finalizes the requested feature levels atomically.
 pub(super) async fn update(
     context: &mut Context<'_>,
     updates: &[FeatureUpdate],
@@ -143,7 +143,7 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), Refus
     Ok(())
 }
 
-/// A node that is down counts too: it could not come back.
+/// Checks that every node supports the level. Stopped nodes count too, because they could not rejoin otherwise.
 fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &MetadataImage) -> Result<(), Refusal> {
     let Some((id, profile)) = image.profiles.iter().find(|(_, profile)| !profile.supports(name, *level)) else {
         return Ok(());
@@ -157,10 +157,10 @@ fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &Metada
     Err(Refusal::new(ErrorCode::InvalidUpdateVersion, why))
 }
 
-/// The levels of the metadata's format that brought something new with them (`MetadataVersion.didMetadataChange`).
+/// The `metadata.version` levels that changed the metadata format (Kafka's `MetadataVersion.didMetadataChange`).
 const METADATA_CHANGES: &[i16] = &[7, 8, 11, 13, 14, 15, 17, 23];
 
-/// Records of a newer format would be lost.
+/// Returns the error for a `metadata.version` downgrade that could lose records of a newer format.
 fn downgrade_of_metadata(level: i16, upgrade_type: i8) -> Refusal {
     let why = match upgrade_type {
         UNSAFE_DOWNGRADE => "Unsafe metadata downgrade is not supported in this version.",
@@ -181,10 +181,10 @@ mod tests {
         assert_eq!(check(METADATA_VERSION, 27, UPGRADE, 27), Ok(()));
         assert_eq!(check(METADATA_VERSION, 27, UPGRADE, 26), Ok(()));
         for level in 23..27 {
-            assert_eq!(check(METADATA_VERSION, level, SAFE_DOWNGRADE, 27), Ok(()), "nothing is lost above 23");
+            assert_eq!(check(METADATA_VERSION, level, SAFE_DOWNGRADE, 27), Ok(()), "a downgrade to level 23 or higher loses no metadata");
         }
         assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 1), Ok(()));
-        assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 0), Ok(()), "for who was once let down to 0");
+        assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 0), Ok(()), "a cluster at level 0 can upgrade");
         assert_eq!(check(ELIGIBLE_LEADER_REPLICAS_VERSION, 1, UPGRADE, 1), Ok(()));
         assert_eq!(check(ELIGIBLE_LEADER_REPLICAS_VERSION, 0, SAFE_DOWNGRADE, 1), Ok(()));
         assert_eq!(check(STREAMS_VERSION, 0, SAFE_DOWNGRADE, 0), Ok(()));
@@ -207,7 +207,7 @@ mod tests {
             (STREAMS_VERSION, 1, UPGRADE),
         ] {
             let current = find(name).map_or(0, |feature| feature.initial);
-            let refused = check(name, level, upgrade_type, current).expect_err("it is not supported");
+            let refused = check(name, level, upgrade_type, current).expect_err("an unsupported update is rejected");
             assert_eq!(refused.error, ErrorCode::InvalidUpdateVersion, "{name} {level}");
         }
     }

@@ -1,6 +1,7 @@
-//! Changes of the ISR that leaders ask for (AlterPartition), and those of the ELR that a new `min.insync.replicas` brings.
+//! ISR changes requested by leaders (AlterPartition), and ELR changes caused by a new `min.insync.replicas`.
 //!
-//! Rules R9 and R15 of the model `replication`; the errors are those of Kafka's `ReplicationControlManager`.
+//! Implements replication R9 (an ISR change needs current epochs and incarnations) and R15 (the ELR changes together
+//! with the ISR and its minimum size). Error codes match Kafka's `ReplicationControlManager`.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::metadata::partitions::{IsrChange, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord, min_isr};
 use crate::protocol::{ErrorCode, Uuid};
 
-/// One result for each change.
+/// Handles AlterPartition and returns one result per change.
 pub(super) async fn alter(
     context: &mut Context<'_>,
     changes: &[(PartitionId, IsrChange)],
@@ -23,7 +24,7 @@ pub(super) async fn alter(
     for (id, change) in changes {
         context.pace.spend(1).await;
         let state = decide(context.image, *id, change);
-        // The first one has made the partition epoch of a second one old.
+        // A second change to the same partition has a stale partition epoch.
         let state = state.and_then(|state| changed.insert(*id).then_some(state).ok_or(ErrorCode::InvalidUpdateVersion));
         let (topic_id, partition) = (id.topic_id, id.partition);
         results.push(state.map(|state| context.records.push(MetadataRecord::Partition { topic_id, partition, state })));
@@ -55,7 +56,8 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         (change.leader != state.leader, ErrorCode::InvalidRequest),
         (change.partition_epoch < state.partition_epoch, ErrorCode::InvalidUpdateVersion),
         (isr.len() != change.isr.len() || isr.is_empty(), ErrorCode::InvalidRequest),
-        // R23: the leader may be dead, and this request old.
+        // Replication R23: no ISR change while a removal is pending, because the request may be an old one from a dead
+        // leader.
         (has_pending_fence, ErrorCode::OperationNotAttempted),
         (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
     ];
@@ -68,11 +70,12 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         Some(_) => return Err(ErrorCode::IneligibleReplica),
         None => next.with_isr(isr),
     };
-    Ok(next.conclude().expect("it has a new partition epoch"))
+    Ok(next.conclude().expect("an accepted ISR change bumps the partition epoch"))
 }
 
-/// The records that belong into one entry with those of the context, which have made `after`: with a lower `min.insync.replicas`
-/// records are committed that the ELR lacks.
+/// Returns the partition records that recompute the ELR when the records in `context` change `min.insync.replicas`.
+/// `after` is the image with those records applied. Both sets must go into one log entry: a lower minimum lets the
+/// leader commit records that ELR members do not have.
 pub(super) async fn follow_min(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
     let mut topics = BTreeSet::new();
     for record in &context.records {

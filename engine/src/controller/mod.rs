@@ -1,8 +1,8 @@
-//! The controller: which change of the cluster a request becomes.
+//! The controller's decision logic, which turns requests into metadata records.
 //!
-//! Given an image, the settings of this broker and a source of chance it answers a request with records and a
-//! reply; whoever drives it makes the records durable, applies them, and only then sends the reply. Knows no files, clocks
-//! or connections.
+//! Given the current image, the broker's settings and a random source, the controller returns records and a reply. The
+//! driver must make the records durable and apply them before it sends the reply. This module does no I/O and reads no
+//! clock.
 
 pub(crate) mod acls;
 mod alter;
@@ -37,39 +37,39 @@ use crate::metadata::image::ApplyError;
 use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// What a decision is made on, and the records that it becomes.
+/// The inputs for handling one controller request, and the records produced so far.
 pub(crate) struct Context<'a> {
     image: &'a MetadataImage,
     settings: &'a Settings,
-    /// Ids of the brokers, sorted.
+    /// The ids of the registered brokers, sorted.
     brokers: Vec<i32>,
     most: Bounds,
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
-    /// Requests of a million items let the core's other tasks run between.
+    /// Lets very large requests yield to the other tasks on the core.
     pace: &'a Pace,
 }
 
-/// How much of the cluster there is memory for.
+/// Limits on the size of the cluster metadata, derived from the available memory.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Partitions in all, internal ones included.
+    /// Maximum total number of partitions, including those of internal topics.
     pub partitions: usize,
-    /// See [`MetadataImage::setting_bytes`].
+    /// Maximum memory for configs, ACLs, quotas and credentials; see [`MetadataImage::setting_bytes`].
     pub setting_bytes: usize,
 }
 
-/// What a request becomes.
+/// The result of handling a controller request.
 pub struct Decision {
-    /// The changes. Without any the reply may leave at once.
+    /// The metadata records to append. If there are none, the reply can be sent immediately.
     pub records: Vec<MetadataRecord>,
-    /// What its sender is told.
+    /// The reply to send once the records are durable.
     pub reply: ControllerReply,
-    /// What the controller is when the records are durable.
+    /// The controller with `records` applied, to be adopted once they are durable.
     pub after: Controller,
 }
 
-/// The newest image, and how requests change it. A clone is a draft: it shares all that does not change.
+/// Holds the latest metadata image and handles the requests that change it. Clones are cheap and share unchanged data.
 #[derive(Debug, Clone)]
 pub struct Controller {
     image: Arc<MetadataImage>,
@@ -78,33 +78,33 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// The controller of a cluster that has no records yet.
+    /// Creates a controller with an empty image and no size limits.
     pub fn new(settings: Arc<Settings>) -> Controller {
         let most = Bounds { partitions: usize::MAX, setting_bytes: usize::MAX };
         Controller { image: Arc::default(), settings, most }
     }
 
-    /// From now on nothing is made beyond that.
+    /// Sets the metadata size limits for later requests.
     pub(crate) fn bound(&mut self, most: Bounds) {
         self.most = most;
     }
 
-    /// What it was started with.
+    /// Returns the node's startup settings.
     pub(crate) fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// This one before any record.
+    /// Returns a controller with the same settings and limits and an empty image.
     pub(crate) fn blank(&self) -> Controller {
         Controller { image: Arc::default(), ..self.clone() }
     }
 
-    /// The newest image.
+    /// Returns the latest metadata image.
     pub fn image(&self) -> &Arc<MetadataImage> {
         &self.image
     }
 
-    /// Decides a request on the newest image, which stays as it is.
+    /// Handles a request against the latest image, without modifying `self`.
     pub async fn handle(&self, request: &ControllerRequest, random: &mut dyn FnMut() -> u64, pace: &Pace) -> Decision {
         let mut context = self.context(random, pace);
         let reply = match request {
@@ -170,7 +170,7 @@ impl Controller {
                 profiles::introduce(&mut context, introduction);
                 ControllerReply::Done(Ok(()))
             }
-            // Who drives a quorum knows more.
+            // In a cluster, the quorum driver supplies the actual state.
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Ok(None)),
             ControllerRequest::CreateAcls(bindings) => {
                 ControllerReply::CreateAcls(acls::create(&mut context, bindings).await)
@@ -212,16 +212,17 @@ impl Controller {
         match self.has_memory_for(request, &after) || makes_internal(&records) {
             true => Decision { records, reply, after },
             false => {
-                let why = "The broker has no memory for more configs, ACLs, quotas and credentials: remove some, or give it \
-                           more with --memory.";
+                let why = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, \
+                     or increase --memory.";
                 let reply = request.refused(&Refusal::new(ErrorCode::PolicyViolation, why));
                 Decision { records: Vec::new(), reply, after: self.clone() }
             }
         }
     }
 
-    /// Whether settings stay within their bound, or at least do not grow. Its last quarter is for what keeps clients in check: who has
-    /// filled the rest with the configs of own topics can still be denied.
+    /// Returns true if the stored settings stay within their memory limit, or at least do not grow. The last quarter is
+    /// reserved for ACLs, quotas and credentials, so that a client that fills the rest with topic configs can still be
+    /// denied access.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
         use ControllerRequest as R;
         let kept = match request {
@@ -233,16 +234,16 @@ impl Controller {
         after.image.setting_bytes <= (self.most.setting_bytes - kept).max(self.image.setting_bytes)
     }
 
-    /// This controller after its own records. Their offset is not known before they are in the log.
+    /// Returns a copy with `records` applied. The image offset stays, because the records are not in the log yet.
     pub(crate) fn with(&self, records: &[MetadataRecord]) -> Controller {
         let mut after = self.clone();
         if !records.is_empty() {
-            after.apply(records, self.image.offset).expect("the controller's own records fit its image");
+            after.apply(records, self.image.offset).expect("the controller's records apply to its own image");
         }
         after
     }
 
-    /// The records that found a cluster; none if it has been founded.
+    /// Returns the records that initialize a new cluster, or none if the cluster already has an id.
     pub(crate) fn found(&self, cluster_id: impl FnOnce() -> Uuid) -> Vec<MetadataRecord> {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
@@ -250,12 +251,12 @@ impl Controller {
         vec![MetadataRecord::Cluster { id: cluster_id().to_string() }, features::enable_min_isr_version()]
     }
 
-    /// Applies records of the log, the last of which has this offset.
+    /// Applies records from the metadata log. `last_offset` is the offset of the last one.
     ///
     /// # Errors
-    /// If a record does not fit. The controller is then of no use.
+    /// Fails if a record is inconsistent with the image. The controller must then be discarded.
     pub fn apply(&mut self, records: &[MetadataRecord], last_offset: i64) -> Result<(), ApplyError> {
-        assert!(last_offset >= self.image.offset, "an image does not go back");
+        assert!(last_offset >= self.image.offset, "the image offset never decreases");
         let image = Arc::make_mut(&mut self.image);
         records.iter().try_for_each(|record| image.apply(record))?;
         image.offset = last_offset;
@@ -269,7 +270,8 @@ impl Controller {
     }
 }
 
-/// Groups and transactions must work, so that their topics are made in any case.
+/// Returns true if the records create an internal topic. These are exempt from the memory limit, because groups and
+/// transactions depend on them.
 fn makes_internal(records: &[MetadataRecord]) -> bool {
     records.iter().any(|record| matches!(record, MetadataRecord::Topic { name, .. } if is_internal(name)))
 }

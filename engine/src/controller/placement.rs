@@ -1,7 +1,7 @@
-//! Which brokers hold which partition of a new topic.
+//! Replica placement for new partitions.
 //!
-//! The brokers' choice goes round from a random start, so that leaders and replicas spread evenly, and the replicas of one partition
-//! stand in as many racks as there are; a client's choice is checked. Knows nothing of the brokers' load.
+//! Automatic placement is round-robin from a random start, so that leaders and replicas spread evenly. It puts each
+//! partition's replicas in as many racks as possible and ignores broker load. Manual assignments are only validated.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use crate::coordinator::Kind;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// The replicas of each partition of a new topic, the leader first. At least one partition, at least one replica.
+/// Returns the replicas of each partition of a new topic, leader first. There is at least one partition, and each has
+/// at least one replica.
 pub(super) fn of_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Refusal> {
     if !topic.assignments.is_empty() {
         return assigned(context, topic);
@@ -32,19 +33,20 @@ pub(super) fn of_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Resul
         return Err(Refusal::new(ErrorCode::InvalidPartitions, why));
     }
     let brokers = context.brokers.len();
-    if replication_factor > i64::try_from(brokers).expect("few brokers") {
+    if replication_factor > i64::try_from(brokers).expect("the broker count fits in an i64") {
         let why = format!(
             "Unable to replicate the partition {replication_factor} time(s): The target replication factor of \
              {replication_factor} cannot be reached because only {brokers} broker(s) are registered."
         );
         return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
     }
-    // What is too many is refused by its number: no need to place two thousand million first.
-    let partitions = usize::try_from(partitions).expect("checked above").min(MAX_PARTITIONS_PER_REQUEST + 1);
-    place(context, partitions, usize::try_from(replication_factor).expect("checked above"))
+    // Place at most one partition beyond the limit. That is enough for the caller to reject the request.
+    let partitions = usize::try_from(partitions).expect("the partition count is positive").min(MAX_PARTITIONS_PER_REQUEST + 1);
+    place(context, partitions, usize::try_from(replication_factor).expect("the replication factor is positive"))
 }
 
-/// Places `partitions` new partitions: on fenced brokers only where the others are too few, and never led by one.
+/// Assigns replicas to `partitions` new partitions. Fenced brokers are used only if there are too few others, and never
+/// as leaders.
 pub(super) fn place(
     context: &mut Context<'_>,
     partitions: usize,
@@ -67,7 +69,7 @@ pub(super) fn place(
     Ok((start..start + partitions).map(replicas).collect())
 }
 
-/// The first broker of each rack, then the second of each, and so on.
+/// Orders brokers so that racks alternate: the first broker of each rack, then the second of each, and so on.
 fn across_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
     let mut seen: BTreeMap<_, usize> = BTreeMap::new();
     let place = |id: &i32| {
@@ -79,7 +81,8 @@ fn across_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
     places.into_iter().map(|(.., id)| id).collect()
 }
 
-/// So many of the brokers, or all. Each leads in its turn, and with other followers each time: so all share the work of one that dies.
+/// Picks up to `count` replicas for the partition at `position`. Both the leader and its followers rotate, so that a
+/// failed broker's load spreads over all others.
 fn stripe(image: &MetadataImage, brokers: &[i32], turn: usize, count: usize) -> Vec<i32> {
     let mut others: Vec<i32> = round(brokers, turn).collect();
     let mut replicas = vec![others.remove(0)];
@@ -88,18 +91,18 @@ fn stripe(image: &MetadataImage, brokers: &[i32], turn: usize, count: usize) -> 
     while replicas.len() < count && !others.is_empty() {
         let rack = |id: &i32| &image.brokers[id].rack;
         let in_its_rack = |at: &usize| replicas.iter().filter(|replica| rack(replica) == rack(&others[*at])).count();
-        let next = (0..others.len()).min_by_key(in_its_rack).expect("there are others");
+        let next = (0..others.len()).min_by_key(in_its_rack).expect("a candidate broker remains");
         replicas.push(others.remove(next));
     }
     replicas
 }
 
-/// All of them, from the `first` on.
+/// Iterates over all `brokers`, starting at index `first` and wrapping around.
 pub(super) fn round(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
     (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
 }
 
-/// How many replicas an internal topic has: as many as are configured, but no more than there are brokers.
+/// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers.
 pub(crate) fn internal_factor(image: &MetadataImage, settings: &Settings, kind: Kind) -> usize {
     let name = match kind {
         Kind::Group => "offsets.topic.replication.factor",
@@ -137,7 +140,7 @@ fn assigned(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Re
     Ok(assignments.into_iter().map(|(_, replicas)| replicas).collect())
 }
 
-/// Checks a client's choice of one partition's brokers.
+/// Validates the manual replica assignment of one partition.
 pub(super) fn check_assignment(
     context: &Context<'_>,
     replicas: &[i32],

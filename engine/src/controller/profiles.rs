@@ -1,25 +1,26 @@
-//! What each node says of itself at its start: the features that it supports, and where it is reached (KIP-919).
+//! The information that each node announces at startup: its supported features and its endpoint (KIP-919).
 
 use super::Context;
 use crate::metadata::brokers::{Profile, Voter};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::Uuid;
 
-/// A node's word on itself.
+/// A node's report of its address and capabilities to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Introduction {
-    /// Its id.
+    /// The node id.
     pub id: i32,
-    /// The data directory with its metadata log: another process under that id has no say.
+    /// The id of the directory that holds the node's metadata log. A report with an unregistered directory is ignored.
     pub directory_id: Uuid,
-    /// Where other nodes reach it, as `HOST:PORT`.
+    /// The address at which other nodes reach this node, as `HOST:PORT`.
     pub address: String,
-    /// The rest.
+    /// The node's supported features, endpoint and disk generation.
     pub profile: Profile,
 }
 
 impl Introduction {
-    /// The records by which the image would say that; none while it has the node neither as a voter nor as a broker.
+    /// Returns the records that bring `image` up to date with this report. Returns none if the node is neither a voter
+    /// nor a registered broker.
     pub fn news_to(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let Introduction { id, directory_id, address, profile } = self.clone();
         let voter = image.voters.get(&id).filter(|voter| voter.directory_id == directory_id);

@@ -1,7 +1,7 @@
-//! AlterClientQuotas: which records a request becomes, or why it is refused.
+//! Validates AlterClientQuotas requests and turns them into metadata records.
 //!
-//! The invariant: every value that becomes a record has a known key, fits its type and is above zero. Messages have the
-//! words of Kafka's `ClientQuotaControlManager`.
+//! Invariant: every stored quota has a known key and a positive value that fits its type. Error messages match Kafka's
+//! `ClientQuotaControlManager`.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +16,13 @@ use crate::protocol::{ErrorCode, Refusal};
 /// A change of one entity's quotas.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QuotaAlteration {
-    /// The entity as the client names it: kind and name, `None` for the default.
+    /// The entity as (type, name) pairs from the request. A name of `None` means the default entity.
     pub entity: Vec<(String, Option<String>)>,
-    /// Keys with their new values; `None` removes one.
+    /// The quota keys with their new values. `None` removes the quota.
     pub values: Vec<(String, Option<f64>)>,
 }
 
-/// Changes quotas; one result for each entity.
+/// Alters quotas and returns one result per entity.
 pub(super) async fn alter(
     context: &mut Context<'_>,
     alterations: &[QuotaAlteration],
@@ -105,14 +105,14 @@ fn check_value(entity: &Entity, key: &str, value: Option<f64>) -> Result<(), Ref
     }
     match whole {
         Some((kind, most)) if value > most => invalid(format!("Proposed value for {key} is too large for {kind}.")),
-        // Kafka takes what is no number, and no rate is ever above it.
+        // Kafka accepts NaN, which no rate ever exceeds. Reject it instead.
         _ if !value.is_finite() => invalid(format!("Quota {key} must be a finite number")),
         Some(_) if value.fract() > WHOLE_NUMBER_SLACK => invalid(format!("{key} cannot be a fractional value.")),
         _ => Ok(()),
     }
 }
 
-/// How far a whole number's value may be above it: tools compute with doubles.
+/// The fractional part tolerated in an integer quota, because tools compute with doubles.
 const WHOLE_NUMBER_SLACK: f64 = 1e-6;
 
 #[cfg(test)]
@@ -143,16 +143,16 @@ mod tests {
             (&[("planet", None)], PRODUCER_BYTE_RATE, 1.0),
             (&[], PRODUCER_BYTE_RATE, 1.0),
         ] {
-            let refused = check(&alteration(entity, key, value)).expect_err("it makes no sense");
+            let refused = check(&alteration(entity, key, value)).expect_err("an invalid quota is rejected");
             assert_eq!(refused.error, ErrorCode::InvalidRequest);
         }
         for key in [PRODUCER_BYTE_RATE, CONSUMER_BYTE_RATE, REQUEST_PERCENTAGE, CONTROLLER_MUTATION_RATE] {
-            check(&alteration(user, key, 0.0)).expect_err("a quota of 0 would stop its clients");
-            check(&alteration(user, key, 1e-9)).expect("as near to a whole number as Kafka wants it");
-            check(&alteration(user, key, 1_000.000_000_1)).expect("as near to a whole number as Kafka wants it");
+            check(&alteration(user, key, 0.0)).expect_err("a quota of 0 is rejected");
+            check(&alteration(user, key, 1e-9)).expect("the value is within Kafka's integer tolerance");
+            check(&alteration(user, key, 1_000.000_000_1)).expect("the value is within Kafka's integer tolerance");
         }
-        check(&alteration(ip, CONNECTION_CREATION_RATE, 0.0)).expect_err("a quota of 0 would stop its clients");
-        check(&alteration(user, REQUEST_PERCENTAGE, 12.5)).expect("a right quota");
-        check(&alteration(ip, CONNECTION_CREATION_RATE, 3.0)).expect("a right quota");
+        check(&alteration(ip, CONNECTION_CREATION_RATE, 0.0)).expect_err("a quota of 0 is rejected");
+        check(&alteration(user, REQUEST_PERCENTAGE, 12.5)).expect("a valid quota is accepted");
+        check(&alteration(ip, CONNECTION_CREATION_RATE, 3.0)).expect("a valid quota is accepted");
     }
 }

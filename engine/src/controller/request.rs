@@ -1,7 +1,7 @@
-//! What the controller is asked, and what it answers.
+//! The controller's request and reply types.
 //!
-//! Plain data that travels between cores; handlers translate from and to messages. Answers stand in the order
-//! of the items that they answer.
+//! They are plain data that can be sent between cores. API handlers convert them from and to protocol messages. Results
+//! are in the order of the request's items.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,142 +21,144 @@ use crate::metadata::scram::Secret;
 use crate::metadata::tokens::DelegationToken;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// A config's name and value; a value must be there, but a message may lack it.
+/// A config name and value. The protocol allows a null value, which validation rejects.
 pub type Setting = (String, Option<String>);
 
-/// A request to change the cluster.
+/// A request to change the cluster metadata.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ControllerRequest {
-    /// Make topics.
+    /// Creates topics.
     CreateTopics {
-        /// The topics.
+        /// The topics to create.
         topics: Vec<NewTopic>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
-    /// Remove topics and all that is in them.
+    /// Deletes topics and their data.
     DeleteTopics(Vec<TopicName>),
-    /// Give topics more partitions.
+    /// Adds partitions to topics.
     CreatePartitions {
-        /// The topics.
+        /// The topics and their new partition counts.
         topics: Vec<NewPartitions>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
-    /// Change single configs.
+    /// Changes individual configs.
     IncrementalAlterConfigs {
-        /// The resources and what to do to their configs.
+        /// The resources, each with its config changes.
         resources: Vec<(ConfigResource, Vec<ConfigChange>)>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
-    /// Replace all configs of resources; what is not named goes back to its default.
+    /// Replaces all configs of the resources. Omitted configs revert to their defaults.
     AlterConfigs {
-        /// The resources and their whole new settings.
+        /// The resources, each with its complete new configs.
         resources: Vec<(ConfigResource, Vec<Setting>)>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
-    /// Take producer ids that nobody else will ever get.
+    /// Reserves a block of unique producer ids.
     AllocateProducerIds {
-        /// How many, 1 to [`super::producer_ids::MAX_BLOCK`]; what lies outside is brought inside.
+        /// The number of ids, clamped to between 1 and [`super::producer_ids::MAX_BLOCK`].
         count: i32,
     },
-    /// The broker has started that is the whole cluster: it is never fenced.
+    /// Registers the broker of a single-node cluster, which is never fenced.
     RegisterBroker(Broker),
-    /// A broker has started that may be one of several, and [`super::sessions`] has admitted it.
+    /// Registers a broker in cluster mode, after [`super::sessions`] has admitted it.
     JoinCluster(Registration),
-    /// Fence brokers, and settle what is pending.
+    /// Fences brokers and completes pending ISR removals.
     FenceBrokers(Fencing),
-    /// Unfence brokers.
+    /// Unfences the brokers with these ids.
     UnfenceBrokers(BTreeSet<i32>),
-    /// Change ISRs, as their leaders ask.
+    /// Applies ISR changes requested by partition leaders.
     AlterPartitions(Vec<(PartitionId, IsrChange)>),
-    /// Have other replicas lead partitions.
+    /// Runs leader elections.
     ElectLeaders {
-        /// Which replicas.
+        /// Whether the election is preferred or unclean.
         kind: ElectionType,
-        /// Each by its topic's name and its index.
+        /// The partitions, as topic name and index.
         partitions: Vec<(String, i32)>,
     },
-    /// Move partitions to other brokers.
+    /// Starts or cancels partition reassignments.
     Reassign {
-        /// Where each is to be.
+        /// The target replicas of each partition.
         wishes: Vec<Reassignment>,
-        /// Whether it may have more or fewer replicas then (KIP-860).
+        /// Whether a reassignment may change the replication factor (KIP-860).
         may_change_factor: bool,
     },
-    /// Give partitions back to their preferred leaders.
+    /// Moves leadership back to the preferred leaders.
     Rebalance,
-    /// Do what settings ask for once no broker has come or gone for a while.
+    /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
+    /// has been stable for a while.
     Tend,
-    /// Forget a broker that is gone for good.
+    /// Permanently removes the broker with this id.
     UnregisterBroker(i32),
-    /// Give that node a vote.
+    /// Adds the node with this id to the quorum's voters.
     AddVoter(i32, Voter),
-    /// Take the vote of that node, which has that directory.
+    /// Removes the voter with this node id and directory id.
     RemoveVoter(i32, Uuid),
-    /// Note what a node says of itself.
+    /// Records a node's address and supported features.
     Introduce(Introduction),
-    /// Tell how far the nodes have followed the metadata.
+    /// Reports how far each node has replicated the metadata log.
     DescribeQuorum,
-    /// Add ACLs.
+    /// Creates ACLs.
     CreateAcls(Vec<AclBinding>),
-    /// Remove the ACLs that filters mean.
+    /// Deletes the ACLs that match the filters.
     DeleteAcls(Vec<AclFilter>),
-    /// Change client quotas.
+    /// Changes client quotas.
     AlterClientQuotas {
-        /// What to change.
+        /// The quota changes, one item per entity.
         alterations: Vec<QuotaAlteration>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
-    /// Change SCRAM credentials.
+    /// Sets or deletes SCRAM credentials.
     AlterUserScramCredentials(Vec<ScramAlteration>),
-    /// Give the cluster what SCRAM needs, as far as it lacks that.
+    /// Stores the cluster's SCRAM secret and initial credentials, each only if missing.
     BeginScram {
-        /// See [`crate::metadata::image::MetadataImage::scram_secret`].
+        /// The value for [`crate::metadata::image::MetadataImage::scram_secret`].
         secret: Secret,
-        /// Credentials, if there are none at all.
+        /// The credentials to create if the cluster has none.
         first: Vec<ScramAlteration>,
     },
-    /// Make a delegation token with that id.
+    /// Creates a delegation token with this id.
     CreateDelegationToken(String, Box<DelegationToken>),
-    /// Move the end of a delegation token.
+    /// Renews or expires a delegation token.
     EndDelegationToken {
-        /// Its id.
+        /// The token id.
         id: String,
-        /// Its new end; one that has come removes it.
+        /// The new expiry time. A time at or before `now_ms` deletes the token.
         expiry_ms: i64,
-        /// The time.
+        /// The current time, in milliseconds since the Unix epoch.
         now_ms: i64,
     },
-    /// Finalise levels of features, all or none.
+    /// Finalizes feature levels atomically.
     UpdateFeatures {
         /// The features and their new levels.
         updates: Vec<FeatureUpdate>,
-        /// Check alone, change nothing.
+        /// If true, only validates the request.
         validate_only: bool,
     },
 }
 
-/// A topic to make.
+/// A topic to create.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NewTopic {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// How many partitions; −1 for the broker's default, or with `assignments`.
+    /// The number of partitions, or −1 to use the broker default or `assignments`.
     pub partitions: i32,
-    /// How many replicas each; −1 for the broker's default, or with `assignments`.
+    /// The replicas per partition, or −1 to use the broker default or `assignments`.
     pub replication_factor: i16,
-    /// (partition, its brokers) if the client chooses them; else empty.
+    /// The manual assignment as (partition, broker ids). Empty for automatic placement.
     pub assignments: Vec<(i32, Vec<i32>)>,
-    /// Its settings, under Kafka's names.
+    /// The topic's config overrides.
     pub configs: Vec<Setting>,
 }
 
 impl NewTopic {
-    /// How many partitions it asks for, where the broker's `num.partitions` is `default`. Less than one is refused.
+    /// Returns the requested partition count, where `default` is the broker's `num.partitions`. The caller rejects
+    /// values below one.
     pub fn wanted_partitions(&self, default: i64) -> i64 {
         match i64::from(self.partitions) {
             _ if !self.assignments.is_empty() => self.assignments.len() as i64,
@@ -166,50 +168,50 @@ impl NewTopic {
     }
 }
 
-/// A topic by name or by id; exactly one of them is given by a client that is right.
+/// Identifies a topic by name or by id. A valid request sets exactly one of the two.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TopicName {
-    /// The name, if given.
+    /// The topic name, if given.
     pub name: Option<String>,
-    /// The id; zero if not given.
+    /// The topic id, or zero if not given.
     pub id: Uuid,
 }
 
-/// A topic to grow.
+/// A request to add partitions to one topic.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NewPartitions {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// How many partitions it shall have in all.
+    /// The new total number of partitions.
     pub count: i32,
-    /// The brokers of each new partition if the client chooses them.
+    /// The broker ids of each new partition, or `None` for automatic placement.
     pub assignments: Option<Vec<Vec<i32>>>,
 }
 
-/// What has configs.
+/// A resource whose configs can be described or altered.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigResource {
     /// A topic, by name.
     Topic(String),
-    /// A broker by id, or with the empty name all of them.
+    /// A broker, by id. The empty name selects the cluster-wide defaults.
     Broker(String),
-    /// The levels of a broker's loggers, by its id.
+    /// A broker's log levels, by broker id.
     BrokerLogger(String),
-    /// A subscription to clients' metrics, by name.
+    /// A client metrics subscription, by name.
     ClientMetrics(String),
     /// A group of any protocol, by id.
     Group(String),
-    /// Another kind, which has no configs here.
+    /// An unsupported resource type.
     Other {
-        /// Its code (`ConfigResource.Type`).
+        /// The wire code of Kafka's `ConfigResource.Type`.
         kind: i8,
-        /// Its name.
+        /// The resource name.
         name: String,
     },
 }
 
 impl ConfigResource {
-    /// The resource of a message.
+    /// Builds a resource from the type code and name in a request.
     pub fn from_wire(kind: i8, name: String) -> ConfigResource {
         match kind {
             2 => ConfigResource::Topic(name),
@@ -221,7 +223,7 @@ impl ConfigResource {
         }
     }
 
-    /// The code of its kind, and its name.
+    /// Returns the resource's type code and name for a response.
     pub fn to_wire(&self) -> (i8, &str) {
         match self {
             ConfigResource::Topic(name) => (2, name),
@@ -245,7 +247,7 @@ pub struct ConfigChange {
     pub value: Option<String>,
 }
 
-/// The answer to the request of the same name.
+/// The controller's reply to a `ControllerRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ControllerReply {
     /// One result for each topic.
@@ -256,21 +258,21 @@ pub enum ControllerReply {
     CreatePartitions(Vec<(String, Result<(), Refusal>)>),
     /// (resource, result) for each resource of an IncrementalAlterConfigs or AlterConfigs.
     AlterConfigs(Vec<(ConfigResource, Result<(), Refusal>)>),
-    /// The ids, which are the caller's for good.
+    /// The block of ids, permanently reserved for the caller.
     AllocateProducerIds(Result<ProducerIds, Refusal>),
-    /// Whether the broker is registered.
+    /// The result of a single-node registration.
     RegisterBroker(Result<(), Refusal>),
-    /// The broker's epoch.
+    /// The broker epoch assigned by the registration.
     JoinCluster(Result<i64, Refusal>),
-    /// After brokers were fenced or unfenced: the fenced ones that still stand in an ISR beside unfenced ones.
+    /// The reply to fencing or unfencing: the fenced brokers that are still in an ISR together with an unfenced member.
     Pending(Result<BTreeSet<i32>, Refusal>),
     /// One result for each partition.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
     /// One result for each partition of an election or a reassignment.
     Partitions(Vec<Result<(), Refusal>>),
-    /// Whether it is done, of a request that has no items.
+    /// The result of a request that has no per-item results.
     Done(Result<(), Refusal>),
-    /// `None` from a broker that is alone.
+    /// The state of the quorum, or `None` in single-node mode.
     DescribeQuorum(Result<Option<QuorumState>, Refusal>),
     /// One result for each ACL.
     CreateAcls(Vec<Result<(), Refusal>>),
@@ -284,50 +286,50 @@ pub enum ControllerReply {
     UpdateFeatures(Result<(), Refusal>),
 }
 
-/// What became of a topic to make.
+/// The result of creating one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreatedTopic {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// What it is, or why it is not.
+    /// The new topic's properties, or the reason why it was rejected.
     pub result: Result<NewTopicState, Refusal>,
 }
 
-/// A topic that was made, or with `validate_only` would be.
+/// The properties of a topic that was created, or would be without `validate_only`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTopicState {
-    /// Its id; zero with `validate_only`.
+    /// The topic id, or zero with `validate_only`.
     pub id: Uuid,
-    /// How many partitions it has.
+    /// The number of partitions.
     pub partitions: i32,
-    /// How many replicas each has.
+    /// The number of replicas per partition.
     pub replication_factor: i16,
     /// The configs specific to this topic, sorted by name. For the others, see [`super::topic_defaults`].
     pub configs: Vec<ConfigEntry>,
 }
 
-/// What became of a topic to remove.
+/// The result of deleting one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeletedTopic {
-    /// Its name, if known.
+    /// The topic name, if known.
     pub name: Option<String>,
-    /// Its id; zero if not known.
+    /// The topic id, or zero if unknown.
     pub id: Uuid,
-    /// Whether it is gone.
+    /// Success, or the reason why the topic was not deleted.
     pub result: Result<(), Refusal>,
 }
 
 /// A block of producer ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerIds {
-    /// The first.
+    /// The first id of the block.
     pub first: i64,
-    /// How many.
+    /// The number of ids in the block.
     pub count: i32,
 }
 
 impl ProducerIds {
-    /// The next id of the block; `None` if all have been taken.
+    /// Removes and returns the next id, or `None` if the block is exhausted.
     #[cfg(test)]
     pub(crate) fn take(&mut self) -> Option<i64> {
         if self.count == 0 {
@@ -341,7 +343,7 @@ impl ProducerIds {
 }
 
 impl ControllerRequest {
-    /// The answer that refuses each item of the request for one reason.
+    /// Returns the reply that fails every item of this request with `reason`.
     pub fn refused(&self, why: &Refusal) -> ControllerReply {
         let refuse = || Err(why.clone());
         match self {
@@ -406,13 +408,13 @@ impl ControllerRequest {
     }
 }
 
-/// As much of a name as a message repeats, which is every name that there can be. One may be 32 KiB long and be
-/// answered a million times.
+/// Truncates a name for an error message to the maximum topic name length. A name in a request can be 32 KiB long and
+/// be repeated in a million errors.
 pub(super) fn shown(name: &str) -> &str {
     &name[..name.floor_char_boundary(super::topics::MAX_NAME_BYTES)]
 }
 
-/// How often each key occurs.
+/// Counts the occurrences of each key.
 pub(super) fn occurrences<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for key in keys {

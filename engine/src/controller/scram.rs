@@ -1,6 +1,6 @@
-//! AlterUserScramCredentials: which records a request becomes, or why it is refused.
+//! Validates AlterUserScramCredentials requests and turns them into metadata records.
 //!
-//! A user's changes hold together or not at all. Messages have the words of Kafka's `ScramControlManager`.
+//! The changes to one user are atomic. Error messages match Kafka's `ScramControlManager`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,47 +10,47 @@ use crate::metadata::records::MetadataRecord;
 use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// Fewest rounds of hashing that are accepted; most are [`MAX_ITERATIONS`].
+/// The lowest accepted SCRAM iteration count. The highest is [`MAX_ITERATIONS`].
 pub const MIN_ITERATIONS: i32 = 4096;
-/// Most rounds of hashing that are accepted.
+/// The highest accepted SCRAM iteration count.
 pub(crate) const MAX_ITERATIONS: i32 = 16_384;
-/// The longest salt and salted password that are taken, in bytes.
+/// Maximum length of a salt or a salted password, in bytes.
 pub(crate) const MAX_SECRET_BYTES: usize = 1 << 10;
 
 /// A change of one user's credential.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ScramAlteration {
-    /// The user.
+    /// The user name.
     pub user: String,
-    /// The mechanism's code.
+    /// The wire code of the SCRAM mechanism.
     pub mechanism: i8,
     /// The new secret; `None` removes the credential.
     pub secret: Option<SaltedPassword>,
 }
 
 impl fmt::Debug for ScramAlteration {
-    /// Without the secret.
+    /// Formats the alteration without its secret.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let alteration = &mut out.debug_struct("ScramAlteration");
         alteration.field("user", &self.user).field("mechanism", &self.mechanism).finish_non_exhaustive()
     }
 }
 
-/// What a client sends of a password.
+/// A password in the salted and hashed form that the admin client sends.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SaltedPassword {
-    /// Rounds of hashing.
+    /// The iteration count used to hash the password.
     pub iterations: i32,
-    /// The salt.
+    /// The salt used to hash the password.
     pub salt: Vec<u8>,
-    /// Hi(password, salt, iterations).
+    /// `Hi(password, salt, iterations)`, as defined in RFC 5802.
     pub salted_password: Vec<u8>,
 }
 
-/// What the hashes of a credential cost (see [`crate::io::Pace`]).
+/// The yield budget cost of deriving one credential's keys (see [`crate::io::Pace`]).
 const HASHES_COST: usize = 5;
 
-/// Changes credentials; one result for each user, all of whose changes are made or none.
+/// Alters credentials and returns one result per user. Each user's changes are atomic.
 pub(super) async fn alter(
     context: &mut Context<'_>,
     alterations: &[ScramAlteration],
@@ -68,7 +68,8 @@ pub(super) async fn alter(
     results
 }
 
-/// See [`super::ControllerRequest::BeginScram`].
+/// Stores the SCRAM secret and the initial credentials if they are missing; see
+/// [`super::ControllerRequest::InitScram`].
 pub(super) async fn begin(
     context: &mut Context<'_>,
     secret: &Secret,
@@ -148,7 +149,7 @@ mod tests {
             let alterations: Vec<_> = alterations.iter().collect();
             records(&Credentials::default(), "alice", &alterations).map_err(|refusal| refusal.error)
         };
-        assert_eq!(error(&[change(1, secret(4096)), change(2, secret(8192))]).expect("both are right").len(), 2);
+        assert_eq!(error(&[change(1, secret(4096)), change(2, secret(8192))]).expect("both credentials are valid").len(), 2);
         assert_eq!(error(&[change(1, secret(4095))]), Err(ErrorCode::UnacceptableCredential));
         assert_eq!(error(&[change(1, secret(16_385))]), Err(ErrorCode::UnacceptableCredential));
         assert_eq!(error(&[change(3, secret(4096))]), Err(ErrorCode::UnsupportedSaslMechanism));

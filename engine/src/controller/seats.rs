@@ -1,34 +1,39 @@
-//! Who has a seat in a partition, and who leads it: rules R13 to R16, R22 and R23 of the model `replication`.
+//! Computes a partition's next ISR, ELR, leader and epochs.
 //!
-//! Every change of a partition goes through a [`Change`], so that ELR, leader and epochs follow from the ISR in the same record.
-//! The invariant: a seat is only ever given to who had one, or whom the leader has asked for, but by an unclean election.
+//! A replica is *electable* if it is in the ISR or the ELR (eligible leader replicas). Every partition update goes
+//! through a [`PartitionChange`], so that the ELR, leader and epochs are derived from the ISR in the same record. This
+//! implements replication R13 to R16 (fencing, registration, ELR, election), R22 (unclean election) and R23 (pending
+//! removal).
+//!
+//! Invariant: except in an unclean election, a replica is electable only if it was electable before or the leader added
+//! it to the ISR.
 
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 
-/// Whether a fenced member of the ISR stands beside an unfenced one (R23). Nobody knows yet whether that one lives: if not, both
-/// keep their seats, and whoever returns leads.
+/// Returns true if the ISR has both fenced and unfenced members (replication R23: the removal is pending). The unfenced
+/// members are not proven alive yet. If they are down too, all stay electable and the first to return leads.
 pub(super) fn is_pending(image: &MetadataImage, state: &PartitionState) -> bool {
     let fenced = state.isr.iter().filter(|member| image.is_fenced(**member)).count();
     0 < fenced && fenced < state.isr.len()
 }
 
-/// A partition's next state, while it is being decided.
+/// A builder for a partition's next state.
 pub(super) struct Change<'a> {
-    /// Has the brokers as they are after it.
+    /// The image, including the broker status changes that accompany this change.
     image: &'a MetadataImage,
     min_insync_replicas: Option<usize>,
     before: &'a PartitionState,
     after: PartitionState,
-    /// Those that have all that is committed, and keep it.
+    /// The replicas that have all committed records.
     complete: Vec<i32>,
-    /// Who is to lead if the leader cannot.
+    /// The replica to elect if the current leader cannot continue.
     successor: Option<i32>,
     is_new_epoch_due: bool,
 }
 
 impl<'a> Change<'a> {
-    /// Nothing is changed yet.
+    /// Starts a change from the state `before`.
     pub(super) fn of(
         image: &'a MetadataImage,
         before: &'a PartitionState,
@@ -38,15 +43,17 @@ impl<'a> Change<'a> {
         Change { image, min_insync_replicas, before, after, complete, successor: None, is_new_epoch_due: false }
     }
 
-    /// R13, R23: the fenced leave the ISR, for this member is known to have outlived them.
+    /// Removes the fenced members from the ISR (replication R13, R23: allowed because `witness` is proven to have
+    /// outlived them).
     pub(super) fn settle(mut self, witness: i32) -> Change<'a> {
-        assert!(self.after.isr.contains(&witness) && !self.image.is_fenced(witness), "an unfenced member is left");
+        assert!(self.after.isr.contains(&witness) && !self.image.is_fenced(witness), "the witness is an unfenced ISR member");
         self.after.isr.retain(|member| !self.image.is_fenced(*member));
         self.successor = Some(witness);
         self
     }
 
-    /// R14: the broker may lack what it had. It loses its seat, be it the last one.
+    /// Removes `broker` from the ISR and ELR, even if it is the last member (replication R14: a replica that may have
+    /// lost data loses eligibility).
     pub(super) fn unseat(mut self, broker: i32) -> Change<'a> {
         self.complete.retain(|member| *member != broker);
         if planted!(BlankLastIsrStays) && self.after.isr == [broker] {
@@ -56,32 +63,32 @@ impl<'a> Change<'a> {
         self
     }
 
-    /// An unclean election takes the first replica that it can: this one is to be the last.
+    /// Moves `broker` to the end of the replica list, so that an unclean election picks it last.
     pub(super) fn put_last(mut self, broker: i32) -> Change<'a> {
         self.after.replicas.sort_by_key(|replica| *replica == broker);
         self
     }
 
-    /// R9: the ISR that the leader has asked for.
+    /// Sets the ISR requested by the leader (replication R9: AlterPartition).
     pub(super) fn with_isr(mut self, isr: Vec<i32>) -> Change<'a> {
         self.after.isr = isr;
         self.with_new_partition_epoch()
     }
 
-    /// What leaders have asked on the state before is void, also if nothing else changes.
+    /// Bumps the partition epoch even if nothing else changes, which invalidates AlterPartition requests in flight.
     pub(super) fn with_new_partition_epoch(mut self) -> Change<'a> {
         self.is_new_epoch_due = true;
         self
     }
 
-    /// R16: another member of the ISR leads.
+    /// Makes `member` the leader (replication R16: it must be an unfenced ISR member).
     pub(super) fn led_by(mut self, member: i32) -> Change<'a> {
         assert!(self.after.isr.contains(&member) && !self.image.is_fenced(member), "R16");
         self.after.leader = member;
         self
     }
 
-    /// R22: a replica without a seat leads, and all seats are void.
+    /// Elects `replica` uncleanly (replication R22: it becomes the only ISR member and the ELR is cleared).
     pub(super) fn led_uncleanly_by(mut self, replica: i32) -> Change<'a> {
         (self.after.isr, self.after.leader) = (vec![replica], replica);
         self.complete.clear();
@@ -92,7 +99,7 @@ impl<'a> Change<'a> {
         self
     }
 
-    /// The partition is to be on these brokers, in this order. That replaces a reassignment that is under way.
+    /// Starts a reassignment to the replicas in `target`, in that order. Replaces any reassignment in progress.
     pub(super) fn reassigned_to(mut self, target: &[i32]) -> Change<'a> {
         let PartitionState { replicas, adding, .. } = self.before;
         let is_new = |replica: &i32| !replicas.contains(replica) || adding.contains(replica);
@@ -104,7 +111,7 @@ impl<'a> Change<'a> {
         self
     }
 
-    /// The reassignment is taken back: who was to be added goes.
+    /// Cancels the reassignment and drops the replicas that it was adding.
     pub(super) fn not_reassigned(mut self) -> Change<'a> {
         self.end_reassignment(&self.before.adding);
         self
@@ -118,8 +125,9 @@ impl<'a> Change<'a> {
         self.successor.take_if(|successor| leaving.contains(successor));
     }
 
-    /// Whether all that are added are in sync, and the ISR gets no smaller than it was without them. So a replica that is dead and
-    /// stays does not hold it up. Where fewer replicas are left, all of them are needed.
+    /// Returns true if the reassignment can complete: all added replicas are in the ISR and no ISR member is fenced. A
+    /// failed replica that stays in the assignment does not block this, unless the replication factor shrinks, in which
+    /// case all remaining replicas must be in sync.
     fn is_reassignment_done(&self) -> bool {
         let PartitionState { replicas, isr, adding, removing, .. } = &self.after;
         let in_isr = |list: &[i32]| list.iter().filter(|replica| isr.contains(replica)).count();
@@ -129,7 +137,7 @@ impl<'a> Change<'a> {
         self.after.is_being_reassigned() && in_isr(adding) == adding.len() && is_enough && is_sound
     }
 
-    /// The next state; `None` if it is what it was.
+    /// Derives the ELR, leader and epochs and returns the new state, or `None` if nothing changed.
     pub(super) fn conclude(mut self) -> Option<PartitionState> {
         if self.is_reassignment_done() {
             self.end_reassignment(&self.after.removing.clone());
@@ -142,20 +150,22 @@ impl<'a> Change<'a> {
         }
         let Change { image, before, mut after, is_new_epoch_due, .. } = self;
         let is_clean = after.unclean_epoch == before.unclean_epoch;
-        assert!(is_clean || before.seats().all(|seat| image.is_fenced(seat)), "S10: no unclean election beside a seat");
-        // A replica that is taken away gives up its log. A leader must not go on by what that has acknowledged, if it is back.
+        assert!(is_clean || before.seats().all(|seat| image.is_fenced(seat)), "replication S10: no unclean election while an electable replica is unfenced");
+        // A removed replica deletes its log. Bump the leader epoch, so that the leader does not trust the replica's old
+        // acknowledgements if it is added back.
         let has_lost_replica = before.replicas.iter().any(|replica| !after.replicas.contains(replica));
         after.leader_epoch += i32::from(after.leader != before.leader || has_lost_replica);
         if after.leader != before.leader {
             after.last_known_leader = if after.leader == NO_LEADER { before.leader } else { NO_LEADER };
         }
-        assert!(after.seats().all(|seat| after.replicas.contains(&seat)), "seats are those of replicas");
-        assert!(after.elr.iter().all(|member| !after.isr.contains(member)), "nobody has two seats");
+        assert!(after.seats().all(|seat| after.replicas.contains(&seat)), "ISR and ELR members are replicas of the partition");
+        assert!(after.elr.iter().all(|member| !after.isr.contains(member)), "the ISR and the ELR are disjoint");
         (is_new_epoch_due || after != *before)
             .then(|| PartitionState { partition_epoch: before.partition_epoch + 1, ..after })
     }
 
-    /// R15: while the ISR is too small nothing is committed, so that who has left it since lacks nothing.
+    /// Computes the ELR (replication R15: nothing commits while the ISR is below its minimum size, so replicas that
+    /// leave then still have every committed record).
     fn elr(&self) -> Vec<i32> {
         let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
         let is_under_min_isr = self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas);
@@ -168,7 +178,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// R16.
+    /// Elects a leader (replication R16: an unfenced ISR member if possible, otherwise an unfenced ELR member).
     fn elect(&mut self) {
         let first_unfenced = |seats: &[i32]| {
             let mut replicas = self.after.replicas.iter().copied();

@@ -1,9 +1,13 @@
-//! Which brokers live: heartbeats, leases, and the echoes of rules R20 and R23 of the model `replication`.
+//! Tracks broker liveness through heartbeats, leases and nonce echoes.
 //!
-//! Every voter hears all brokers, so that a successor knows who lives; the active controller alone acts on it. When a broker's
-//! removal falls due, the controller sends all a new nonce. Only a heartbeat that echoes it proves that its sender has outlived that
-//! broker: any other may have been under way when all lost their power. Nothing here is durable, and nothing here is a record:
-//! it says which requests [`super::brokers`] is to decide.
+//! Every voter receives the heartbeats of all brokers, so that a new controller already knows which are alive. Only the
+//! active controller acts on them.
+//!
+//! When a broker becomes due for fencing, the controller sends a new nonce to all brokers. Only a heartbeat that echoes
+//! this nonce proves that its sender outlived the failed broker; any other heartbeat may have been in flight when the
+//! whole cluster lost power (replication R20, R23: a broker leaves an ISR only after another member has echoed).
+//!
+//! This state is not durable and produces no records. It yields requests, which [`super::brokers`] handles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,15 +19,15 @@ use crate::metadata::brokers::Fence;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::Uuid;
 
-/// After the first echo the others are waited for so long, that one entry may settle all partitions.
+/// How long to wait for more nonce echoes after the first, so that one log entry can update all partitions.
 const WAIT_FOR_ECHOES: Duration = Duration::from_millis(10);
 
-/// The times of a cluster.
+/// The broker heartbeat interval and lease duration of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// Between two heartbeats (`broker.heartbeat.interval.ms`).
+    /// The interval between heartbeats (`broker.heartbeat.interval.ms`).
     pub heartbeat: Duration,
-    /// A broker that was not heard for so long is fenced (`broker.session.timeout.ms`).
+    /// A broker is fenced after this long without a heartbeat (`broker.session.timeout.ms`).
     pub lease: Duration,
 }
 
@@ -34,7 +38,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Those that a node was started with.
+    /// Reads the values from a node's startup settings.
     pub fn of(settings: &Settings) -> Timing {
         let image = MetadataImage::default();
         let time = |name| Duration::from_millis(image.broker_values(settings).number(name) as u64);
@@ -42,37 +46,37 @@ impl Timing {
     }
 }
 
-/// What a broker sends each voter: regularly, and at once when it is given a new nonce.
+/// The heartbeat that a broker sends to every voter, periodically and immediately after it receives a new nonce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Its id.
+    /// The sender's broker id.
     pub broker: i32,
-    /// Its process.
+    /// The incarnation id of the sending process.
     pub incarnation: Uuid,
-    /// The last nonce that it has from this voter.
+    /// The latest nonce that the broker received from this voter.
     pub echo: u64,
-    /// Whether it has applied its own registration, and opened its logs.
+    /// Whether the broker has applied its own registration and opened its logs.
     pub is_ready: bool,
-    /// Whether it wants its partitions taken from it.
+    /// Whether the broker is shutting down and wants to hand off its partitions.
     pub is_stopping: bool,
 }
 
-/// What becomes of a registration.
+/// Whether a broker registration may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// The controller is to decide it.
+    /// Pass the registration to the controller.
     Now,
-    /// It is to be sent again, with the newest nonce.
+    /// The broker must retry with the latest nonce.
     Later,
-    /// Another process of that id lives: DUPLICATE_BROKER_REGISTRATION.
+    /// Another process with this broker id is alive (DUPLICATE_BROKER_REGISTRATION).
     Duplicate,
 }
 
-/// See the module.
+/// A voter's view of broker liveness. On the active controller, it decides when to fence, unfence and admit brokers.
 #[derive(Debug)]
 pub struct Sessions {
     timing: Timing,
-    /// Of registered processes.
+    /// The session of each registered incarnation, by broker id.
     sessions: BTreeMap<i32, Session>,
     last_look: Instant,
     /// `None` while another voter is the controller.
@@ -84,35 +88,37 @@ struct Session {
     incarnation: Uuid,
     lease_end: Instant,
     last: Option<Heartbeat>,
-    /// Since when there is a nonce that it has not echoed. One that is heard and does not hear would keep its mates pending for ever.
+    /// Since when the broker has failed to echo a nonce. A broker that can send but not receive must be fenced, or it
+    /// would block pending ISR removals forever.
     owes_since: Option<Instant>,
-    /// It has answered after a copy of its disk claimed its place.
+    /// Whether the broker proved alive after another process tried to register with a copy of its disk.
     has_twin: bool,
 }
 
-/// What the active controller has asked, and waits for.
+/// The nonces and outstanding fencing work of the active controller's term.
 #[derive(Debug)]
 struct Term {
     first_nonce: u64,
-    /// Grows by one whenever something is to be proved anew.
+    /// The current nonce. Incremented whenever a new proof of liveness is needed.
     nonce: u64,
     /// Brokers that are to be fenced.
     due: BTreeMap<i32, Fence>,
-    /// The first nonce after each broker's removal fell due; for others the first one of all.
+    /// For each broker, the first nonce issued after it became due for fencing. Defaults to `first_nonce`.
     fell_due: BTreeMap<i32, u64>,
-    /// The process of each broker that was last admitted, and the first nonce after that.
+    /// For each broker, the last admitted incarnation and the first nonce issued after that admission.
     admitted: BTreeMap<i32, (Uuid, u64)>,
     first_echo_at: Option<Instant>,
-    /// Fenced brokers that may stand in an ISR beside unfenced ones.
+    /// Fenced brokers that may still be in an ISR together with an unfenced member.
     pending: BTreeSet<i32>,
-    /// Whether an echo has come since that was last looked at.
+    /// Whether a new echo has arrived since the last poll.
     has_echoes: bool,
-    /// Until when most brokers are spared whose leases have run out together.
+    /// The end of the grace period that applies when the leases of most brokers expire together.
     spared_until: Option<Instant>,
 }
 
 impl Term {
-    /// Whether the heartbeat left after that nonce had come.
+    /// Returns true if `heartbeat` echoes `nonce` or a later one, which proves that it was sent after `nonce` was
+    /// issued.
     fn echoes(&self, heartbeat: Option<Heartbeat>, nonce: u64) -> bool {
         heartbeat.is_some_and(|heartbeat| (nonce..=self.nonce).contains(&heartbeat.echo))
     }
@@ -131,13 +137,13 @@ impl Term {
 }
 
 impl Sessions {
-    /// Those of a voter that has just started.
+    /// Creates the empty session table of a voter that has just started.
     pub fn new(now: Instant, timing: Timing) -> Sessions {
         Sessions { timing, sessions: BTreeMap::new(), last_look: now, term: None }
     }
 
-    /// This voter is the controller from now on, and `image` has all that was committed. `random` keeps its nonces apart from those of
-    /// all others. It asks again what its predecessor had asked.
+    /// Starts a term as the active controller. `image` must contain all committed records. `random` keeps this term's
+    /// nonces distinct from those of other terms. Pending ISR removals need new echoes.
     pub fn activate(&mut self, now: Instant, image: &MetadataImage, random: u64) {
         self.follow(now, image);
         for session in self.sessions.values_mut() {
@@ -158,22 +164,23 @@ impl Sessions {
         });
     }
 
-    /// What it goes by.
+    /// Returns the heartbeat interval and lease duration in use.
     pub fn timing(&self) -> Timing {
         self.timing
     }
 
-    /// It is the controller no more.
+    /// Ends this voter's term as the active controller.
     pub fn resign(&mut self) {
         self.term = None;
     }
 
-    /// What brokers are to echo; all are sent it whenever it is another. `None` unless this is the controller.
+    /// Returns the nonce that brokers must echo, or `None` if this voter is not the controller. The caller sends it to
+    /// all brokers whenever it changes.
     pub fn nonce(&self) -> Option<u64> {
         self.term.as_ref().map(|term| term.nonce)
     }
 
-    /// Has a session for each registered process, and no other.
+    /// Adds and removes sessions to match the incarnations registered in `image`.
     fn follow(&mut self, now: Instant, image: &MetadataImage) {
         self.sessions.retain(|id, session| image.incarnation(*id) == Some(session.incarnation));
         for broker in image.brokers.values() {
@@ -183,7 +190,7 @@ impl Sessions {
         }
     }
 
-    /// Takes a heartbeat. That of a process that is not registered counts for nothing.
+    /// Handles a heartbeat. Heartbeats from unregistered incarnations are ignored.
     pub fn on_heartbeat(&mut self, now: Instant, image: &MetadataImage, heartbeat: Heartbeat) {
         self.follow(now, image);
         let id = heartbeat.broker;
@@ -199,12 +206,13 @@ impl Sessions {
         if heartbeat.is_stopping && !image.is_fenced(id) {
             term.fall_due(id, Fence::Stopping);
         } else if term.echoes(session.last, term.fell_due(id)) {
-            // It lives after all.
+            // The broker is alive after all, so cancel its fencing.
             session.has_twin |= term.due.remove(&id) == Some(Fence::Restarted);
         }
     }
 
-    /// Every address of that process has refused connections, twice: it is dead, unless that has been wrong before.
+    /// Reports that every address of an incarnation refused connections twice. The broker becomes due for fencing,
+    /// unless it has survived such a report before.
     pub fn on_refused(&mut self, image: &MetadataImage, broker: i32, incarnation: Uuid) {
         let known = image.brokers.get(&broker).filter(|known| known.incarnation == incarnation);
         let is_proof = known.is_some_and(|known| known.standing.fence.is_none() && !known.standing.outlived_refusal);
@@ -213,8 +221,9 @@ impl Sessions {
         }
     }
 
-    /// Whether a registration that came with that echo is to be decided. One that was delayed past a newer one would pass for an
-    /// older disk's, and cost the broker its seats: so it has to echo a nonce from after the last one.
+    /// Decides whether a registration may proceed. `echo` must be a nonce issued after the broker's last admission.
+    /// Otherwise a delayed registration could arrive after a newer one, be mistaken for an older disk, and cost the
+    /// broker its eligibility.
     pub fn admit(&mut self, now: Instant, image: &MetadataImage, registration: &Registration, echo: u64) -> Admission {
         self.follow(now, image);
         let id = registration.broker.id;
@@ -233,7 +242,7 @@ impl Sessions {
             return Admission::Later;
         }
         if let Some((known, session)) = registered.zip(self.sessions.get(&id)) {
-            // The lock of a directory proves that who had it before is gone.
+            // The new process holds the directory lock, which proves that the previous one has exited.
             let is_gone = (registration.succeeds(known) && !session.has_twin) || now >= session.lease_end;
             if !is_gone {
                 return Admission::Duplicate;
@@ -261,8 +270,8 @@ impl Sessions {
         Admission::Now
     }
 
-    /// What the controller is to decide now, on this image; its reply is for [`Sessions::on_pending`]. To be called after all that has
-    /// arrived was taken, and several times within a heartbeat's interval.
+    /// Returns the next fence or unfence request for the controller, whose reply goes to [`Sessions::on_pending`]. Call
+    /// this after handling all received messages, and several times per heartbeat interval.
     pub fn look(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         self.make_up_for_pause(now);
         self.follow(now, image);
@@ -270,15 +279,15 @@ impl Sessions {
         self.next_fencing(now, image).or_else(|| self.next_unfencing(now, image))
     }
 
-    /// These fenced brokers still stand in an ISR beside unfenced ones.
+    /// Stores the fenced brokers that are still in an ISR together with an unfenced member.
     pub fn on_pending(&mut self, pending: BTreeSet<i32>) {
         if let Some(term) = &mut self.term {
             term.pending = pending;
         }
     }
 
-    /// A voter that did not run has heard nobody, and that is no broker's fault. To be called instead of
-    /// [`Sessions::look`] while the voter runs and cannot decide.
+    /// Extends the leases after this voter was paused, because it could not receive heartbeats then. Call this instead
+    /// of [`Sessions::poll`] while the voter runs but cannot make decisions.
     pub fn make_up_for_pause(&mut self, now: Instant) {
         let gap = now.since(std::mem::replace(&mut self.last_look, now));
         if gap > self.timing.heartbeat {
@@ -302,7 +311,7 @@ impl Sessions {
                 silent.extend((now >= session.lease_end || is_deaf).then_some(*id));
             }
         }
-        // If most are silent, the fault is more likely this voter's.
+        // If most brokers seem unresponsive, the fault is more likely with this voter.
         let is_most = silent.len() > 1 && 2 * silent.len() > unfenced;
         term.spared_until = is_most.then(|| term.spared_until.unwrap_or(now + self.timing.heartbeat));
         if term.spared_until.is_none_or(|until| now >= until) {
@@ -310,7 +319,8 @@ impl Sessions {
         }
     }
 
-    /// Those that are due, when the others have echoed; or those that are pending, when more have.
+    /// Returns a request that fences the due brokers once the others have echoed, or that retries pending ISR removals
+    /// after new echoes.
     fn next_fencing(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_mut()?;
         term.due.retain(|id, _| !image.is_fenced(*id));
@@ -336,7 +346,8 @@ impl Sessions {
         Some(ControllerRequest::FenceBrokers(Fencing { brokers, witnesses }))
     }
 
-    /// One that is back takes the seats of all that are not: so it too has to have outlived them.
+    /// Returns a request that unfences ready brokers. Unfencing a broker removes the other fenced members from its
+    /// ISRs, so it must first prove that it outlived them.
     fn next_unfencing(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_ref()?;
         let last_fell_due = term.fell_due.values().copied().max().unwrap_or(term.first_nonce);

@@ -39,7 +39,7 @@ impl Cluster {
         self.decide(request).0
     }
 
-    /// The reply, and the records that it stands for.
+    /// Handles a request and applies its records. Returns the reply and the records.
     fn decide(&mut self, request: ControllerRequest) -> (ControllerReply, Vec<MetadataRecord>) {
         let chance = &mut self.chance;
         let mut random = || {
@@ -49,22 +49,22 @@ impl Cluster {
         let Decision { records, reply, after } =
             block_on(self.controller.handle(&request, &mut random, &Pace::default()));
         let decoded = MetadataRecord::decode_all(records::encode_all(&records));
-        assert_eq!(decoded.as_ref(), Ok(&records), "records survive the disk");
+        assert_eq!(decoded.as_ref(), Ok(&records), "records survive an encoding round trip");
         let offset = self.controller.image().offset + records.len() as i64;
         self.controller = after;
-        self.controller.apply(&[], offset).expect("no record is refused");
+        self.controller.apply(&[], offset).expect("applying no records succeeds");
         (reply, records)
     }
 
     fn create(&mut self, topics: Vec<NewTopic>) -> Vec<CreatedTopic> {
         match self.handle(ControllerRequest::CreateTopics { topics, validate_only: false }) {
             ControllerReply::CreateTopics(created) => created,
-            other => panic!("not an answer to CreateTopics: {other:?}"),
+            other => panic!("expected a CreateTopics reply: {other:?}"),
         }
     }
 
     fn create_one(&mut self, topic: NewTopic) -> Result<NewTopicState, Refusal> {
-        self.create(vec![topic]).pop().expect("one result").result
+        self.create(vec![topic]).pop().expect("the reply has one result").result
     }
 
     fn alter(&mut self, resource: ConfigResource, changes: &[(&str, i8, Option<&str>)]) -> Result<(), Refusal> {
@@ -75,13 +75,13 @@ impl Cluster {
         };
         let resources = vec![(resource, changes.iter().map(change).collect())];
         match self.handle(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false }) {
-            ControllerReply::AlterConfigs(mut altered) => altered.pop().expect("one result").1,
-            other => panic!("not an answer to IncrementalAlterConfigs: {other:?}"),
+            ControllerReply::AlterConfigs(mut altered) => altered.pop().expect("the reply has one result").1,
+            other => panic!("expected an AlterConfigs reply: {other:?}"),
         }
     }
 
     fn topic(&self, name: &str) -> Arc<Topic> {
-        self.controller.image().topic(name).expect("a topic of that name").clone()
+        self.controller.image().topic(name).expect("the topic exists").clone()
     }
 
     fn in_force(&self, name: &str) -> TopicConfig {
@@ -132,7 +132,7 @@ fn no_more_partitions_are_made_than_there_is_memory_for_but_internal_ones() {
         replication_factor: 1,
         ..NewTopic::default()
     };
-    let refused = cluster.create_one(topic("t", 11)).expect_err("there is no memory for it");
+    let refused = cluster.create_one(topic("t", 11)).expect_err("the topic exceeds the partition limit");
     assert_eq!(refused.error, ErrorCode::PolicyViolation);
     assert!(refused.message.is_some_and(|why| why.contains("10 more") && why.contains("--memory")));
     let made = cluster.create(vec![topic("t", 7), topic("u", 3), topic("v", 1)]);
@@ -140,21 +140,21 @@ fn no_more_partitions_are_made_than_there_is_memory_for_but_internal_ones() {
     assert!(cluster.create_one(topic("__consumer_offsets", 50)).is_ok());
     cluster.handle(ControllerRequest::DeleteTopics(vec![TopicName { name: Some("t".to_owned()), id: Uuid::ZERO }]));
     assert_eq!(cluster.controller.image().partition_count, 53);
-    assert!(cluster.create_one(topic("v", 1)).is_err(), "internal ones have taken what was kept for them");
+    assert!(cluster.create_one(topic("v", 1)).is_err(), "internal partitions count towards the limit");
 }
 
 #[test]
 fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
     let mut cluster = Cluster::new(&[]);
     for name in ["t", "u"] {
-        cluster.create_one(topic(name, 1, 1)).expect("a topic");
+        cluster.create_one(topic(name, 1, 1)).expect("the topic is created");
     }
     let before = cluster.controller.image().setting_bytes;
     cluster.controller.bound(Bounds { partitions: usize::MAX, setting_bytes: (before + 2_500) / 3 * 4 });
     let long = "0:1,".repeat(400) + "0:1";
     let throttled = "leader.replication.throttled.replicas";
     assert_eq!(cluster.alter(named("t"), &[(throttled, SET, Some(&long))]), Ok(()));
-    let refused = cluster.alter(named("u"), &[(throttled, SET, Some(&long))]).expect_err("there is no memory for it");
+    let refused = cluster.alter(named("u"), &[(throttled, SET, Some(&long))]).expect_err("the config exceeds the memory limit");
     assert_eq!(refused.error, ErrorCode::PolicyViolation);
     assert!(refused.message.is_some_and(|why| why.contains("--memory")));
     assert!(cluster.create_one(with_config("retention.ms", "1")).is_err());
@@ -168,23 +168,23 @@ fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
         },
     };
     cluster.handle(ControllerRequest::CreateAcls(vec![denial.clone()]));
-    assert!(cluster.controller.image().acls.contains(&denial), "who has filled it can be denied");
+    assert!(cluster.controller.image().acls.contains(&denial), "ACLs can use the reserved memory");
     let pattern = PatternFilter::Any;
     let all =
         AclFilter { kind: None, name: None, pattern, principal: None, host: None, operation: None, permission: None };
     cluster.handle(ControllerRequest::DeleteAcls(vec![all]));
-    assert!(cluster.create_one(topic("without", 1, 1)).is_ok(), "partitions have a bound of their own");
+    assert!(cluster.create_one(topic("without", 1, 1)).is_ok(), "a topic without configs needs no config memory");
     let internal = NewTopic { name: "__consumer_offsets".to_owned(), ..with_config("cleanup.policy", "compact") };
     assert!(cluster.create_one(internal).is_ok());
-    assert_eq!(cluster.alter(named("t"), &[(throttled, SET, Some("0:1"))]), Ok(()), "what there is may shrink");
+    assert_eq!(cluster.alter(named("t"), &[(throttled, SET, Some("0:1"))]), Ok(()), "existing configs may shrink");
     cluster.handle(ControllerRequest::DeleteTopics(
         ["t", "__consumer_offsets"].map(|name| TopicName { name: Some(name.to_owned()), id: Uuid::ZERO }).into(),
     ));
-    assert_eq!(cluster.controller.image().setting_bytes, before, "who has gone takes nothing");
+    assert_eq!(cluster.controller.image().setting_bytes, before, "deleting topics frees their config memory");
     assert_eq!(cluster.alter(named("u"), &[(throttled, SET, Some(&long))]), Ok(()));
 }
 
-/// KAFKA-17870.
+/// A request over the partition limit fails as a whole (KAFKA-17870).
 #[test]
 fn of_a_request_for_too_many_partitions_nothing_is_made() {
     let mut cluster = Cluster::new(&[]);
@@ -197,10 +197,10 @@ fn of_a_request_for_too_many_partitions_nothing_is_made() {
 #[test]
 fn a_topic_is_what_was_asked_for() {
     let mut cluster = Cluster::new(&[("num.partitions", "4")]);
-    let state = cluster.create_one(topic("t1", -1, -1)).expect("a topic");
+    let state = cluster.create_one(topic("t1", -1, -1)).expect("the topic is created");
     assert_eq!((state.partitions, state.replication_factor), (4, 1));
     assert!(!state.id.is_zero() && !state.id.to_string().starts_with('-'));
-    assert_eq!(state.configs, [], "it has none of its own");
+    assert_eq!(state.configs, [], "the topic has no config overrides");
     let made = cluster.topic("t1");
     assert_eq!(made.id, state.id);
     assert_eq!(made.partitions.len(), 4);
@@ -208,15 +208,15 @@ fn a_topic_is_what_was_asked_for() {
         assert_eq!((partition.leader, partition.leader_epoch, partition.partition_epoch), (1, 0, 0));
         assert_eq!((&partition.replicas, &partition.isr), (&vec![1], &vec![1]));
     }
-    let assigned = cluster.create_one(with_assignments(&[(1, &[1]), (0, &[1])])).expect("a topic");
+    let assigned = cluster.create_one(with_assignments(&[(1, &[1]), (0, &[1])])).expect("the topic is created");
     assert_eq!((assigned.partitions, assigned.replication_factor), (2, 1));
 }
 
 #[test]
 fn topics_are_refused_in_kafkas_words() {
     let mut cluster = Cluster::new(&[]);
-    cluster.create_one(topic("t1", 4, 1)).expect("a topic");
-    cluster.create_one(topic("a.b", 1, 1)).expect("a topic");
+    cluster.create_one(topic("t1", 4, 1)).expect("the topic is created");
+    cluster.create_one(topic("a.b", 1, 1)).expect("the topic is created");
     let mut refused = |topic| cluster.create_one(topic).err();
     is(
         refused(topic("rf3", 1, 3)),
@@ -280,7 +280,7 @@ fn a_check_changes_nothing() {
     let mut cluster = Cluster::new(&[]);
     let before = cluster.controller.image().clone();
     let request = ControllerRequest::CreateTopics { topics: vec![topic("vo", 2, -1)], validate_only: true };
-    let ControllerReply::CreateTopics(created) = cluster.handle(request) else { panic!("another reply") };
+    let ControllerReply::CreateTopics(created) = cluster.handle(request) else { panic!("unexpected reply type") };
     let state = created[0].result.clone().expect("a valid topic");
     assert_eq!((state.id, state.partitions, state.replication_factor), (Uuid::ZERO, 2, 1));
     assert_eq!(*cluster.controller.image(), before);
@@ -289,10 +289,10 @@ fn a_check_changes_nothing() {
 #[test]
 fn a_deleted_topic_comes_back_as_another() {
     let mut cluster = Cluster::new(&[]);
-    let first = cluster.create_one(with_config("retention.ms", "7")).expect("a topic").id;
+    let first = cluster.create_one(with_config("retention.ms", "7")).expect("the topic is created").id;
     let mut delete = |topics: Vec<TopicName>| match cluster.handle(ControllerRequest::DeleteTopics(topics)) {
         ControllerReply::DeleteTopics(deleted) => deleted,
-        other => panic!("not an answer to DeleteTopics: {other:?}"),
+        other => panic!("expected a DeleteTopics reply: {other:?}"),
     };
     let by_name = |name: &str| TopicName { name: Some(name.to_owned()), id: Uuid::ZERO };
     let by_id = |id| TopicName { name: None, id };
@@ -307,7 +307,7 @@ fn a_deleted_topic_comes_back_as_another() {
     let deleted = delete(vec![by_id(first)]);
     assert_eq!((deleted[0].name.as_deref(), error(&deleted[0])), (Some("configured"), None));
 
-    let second = cluster.create_one(topic("configured", 1, 1)).expect("a topic").id;
+    let second = cluster.create_one(topic("configured", 1, 1)).expect("the topic is created").id;
     assert_ne!(first, second);
     assert_eq!(cluster.topic("configured").configs, BTreeMap::new());
     assert_eq!(cluster.controller.image().topics.size(), 1);
@@ -316,9 +316,9 @@ fn a_deleted_topic_comes_back_as_another() {
 #[test]
 fn topics_can_be_kept_from_deletion() {
     let mut cluster = Cluster::new(&[("delete.topic.enable", "false")]);
-    let id = cluster.create_one(topic("t1", 1, 1)).expect("a topic").id;
+    let id = cluster.create_one(topic("t1", 1, 1)).expect("the topic is created").id;
     let request = ControllerRequest::DeleteTopics(vec![TopicName { name: None, id }]);
-    let ControllerReply::DeleteTopics(deleted) = cluster.handle(request) else { panic!("another reply") };
+    let ControllerReply::DeleteTopics(deleted) = cluster.handle(request) else { panic!("unexpected reply type") };
     assert_eq!(deleted[0].result, Err(Refusal::plain(ErrorCode::TopicDeletionDisabled)));
     cluster.topic("t1");
 }
@@ -326,12 +326,12 @@ fn topics_can_be_kept_from_deletion() {
 #[test]
 fn partitions_only_grow() {
     let mut cluster = Cluster::new(&[]);
-    cluster.create_one(topic("t1", 4, 1)).expect("a topic");
+    cluster.create_one(topic("t1", 4, 1)).expect("the topic is created");
     let mut grow = |name: &str, count, assignments: Option<Vec<Vec<i32>>>| {
         let topics = vec![NewPartitions { name: name.to_owned(), count, assignments }];
         match cluster.handle(ControllerRequest::CreatePartitions { topics, validate_only: false }) {
-            ControllerReply::CreatePartitions(mut grown) => grown.pop().expect("one result").1.err(),
-            other => panic!("not an answer to CreatePartitions: {other:?}"),
+            ControllerReply::CreatePartitions(mut grown) => grown.pop().expect("the reply has one result").1.err(),
+            other => panic!("expected a CreatePartitions reply: {other:?}"),
         }
     };
     is(
@@ -355,7 +355,7 @@ fn partitions_only_grow() {
 #[test]
 fn topic_configs_change_one_by_one() {
     let mut cluster = Cluster::new(&[]);
-    cluster.create_one(topic("t1", 1, 1)).expect("a topic");
+    cluster.create_one(topic("t1", 1, 1)).expect("the topic is created");
     let t1 = || named("t1");
     is(
         cluster.alter(t1(), &[("segment.bytes", SET, Some("10"))]).err(),
@@ -382,10 +382,10 @@ fn topic_configs_change_one_by_one() {
         ErrorCode::InvalidRequest,
         "Null value not supported for : retention.ms",
     );
-    cluster.alter(t1(), &[("cleanup.policy", APPEND, Some("compact"))]).expect("a list");
+    cluster.alter(t1(), &[("cleanup.policy", APPEND, Some("compact"))]).expect("the list edit succeeds");
     assert_eq!(cluster.topic("t1").configs["cleanup.policy"], "delete,compact");
     assert!(cluster.in_force("t1").compact && cluster.in_force("t1").delete);
-    cluster.alter(t1(), &[("cleanup.policy", SUBTRACT, Some("delete"))]).expect("a list");
+    cluster.alter(t1(), &[("cleanup.policy", SUBTRACT, Some("delete"))]).expect("the list edit succeeds");
     assert!(!cluster.in_force("t1").delete);
     cluster.alter(t1(), &[("cleanup.policy", DELETE, None), ("retention.ms", SET, Some("9"))]).expect("valid changes");
     let t1 = cluster.topic("t1");
@@ -393,7 +393,7 @@ fn topic_configs_change_one_by_one() {
     let in_force = cluster.in_force("t1");
     assert_eq!((in_force.compact, in_force.retention_ms), (false, 9));
 
-    // One bad change spoils all of its resource.
+    // One invalid change rejects all changes to its resource.
     let changes = [("retention.ms", SET, Some("8")), ("nosuch", SET, Some("1"))];
     is(cluster.alter(named("t1"), &changes).err(), ErrorCode::InvalidConfig, "Unknown topic config name: nosuch");
     assert_eq!(cluster.in_force("t1").retention_ms, 9);
@@ -404,7 +404,7 @@ fn alter_configs_replaces_all() {
     let mut cluster = Cluster::new(&[]);
     let configs =
         vec![("retention.ms".to_owned(), Some("5".to_owned())), ("flush.ms".to_owned(), Some("6".to_owned()))];
-    cluster.create_one(NewTopic { configs, ..topic("t1", 1, 1) }).expect("a topic");
+    cluster.create_one(NewTopic { configs, ..topic("t1", 1, 1) }).expect("the topic is created");
     let resources = vec![(named("t1"), vec![("segment.ms".to_owned(), Some("70".to_owned()))])];
     let reply = cluster.handle(ControllerRequest::AlterConfigs { resources, validate_only: false });
     assert_eq!(reply, ControllerReply::AlterConfigs(vec![(named("t1"), Ok(()))]));
@@ -417,7 +417,7 @@ fn alter_configs_replaces_all() {
 #[test]
 fn broker_configs_reach_topics() {
     let mut cluster = Cluster::new(&[("log.retention.hours", "1")]);
-    cluster.create_one(topic("t1", 1, 1)).expect("a topic");
+    cluster.create_one(topic("t1", 1, 1)).expect("the topic is created");
     assert_eq!(cluster.in_force("t1").retention_ms, 3_600_000);
     is(
         cluster.alter(broker("1"), &[("node.id", SET, Some("9"))]).err(),
@@ -431,18 +431,18 @@ fn broker_configs_reach_topics() {
     );
     for name in ["", "1"] {
         let refused =
-            cluster.alter(broker(name), &[("log.retention.ms", SET, Some("0"))]).expect_err("it would delete all");
+            cluster.alter(broker(name), &[("log.retention.ms", SET, Some("0"))]).expect_err("a retention of 0 is rejected");
         assert_eq!(refused.error, ErrorCode::InvalidRequest);
     }
-    cluster.alter(broker(""), &[("log.retention.ms", SET, Some("20"))]).expect("a dynamic config");
+    cluster.alter(broker(""), &[("log.retention.ms", SET, Some("20"))]).expect("a dynamic broker config can be altered");
     assert_eq!(cluster.in_force("t1").retention_ms, 20);
-    cluster.alter(broker("1"), &[("log.retention.ms", SET, Some("30"))]).expect("a dynamic config");
+    cluster.alter(broker("1"), &[("log.retention.ms", SET, Some("30"))]).expect("a dynamic broker config can be altered");
     assert_eq!(cluster.in_force("t1").retention_ms, 30);
-    cluster.alter(named("t1"), &[("retention.ms", SET, Some("40"))]).expect("a topic config");
+    cluster.alter(named("t1"), &[("retention.ms", SET, Some("40"))]).expect("a topic config can be altered");
     assert_eq!(cluster.in_force("t1").retention_ms, 40);
-    cluster.alter(named("t1"), &[("retention.ms", DELETE, None)]).expect("a topic config");
-    cluster.alter(broker("1"), &[("log.retention.ms", DELETE, None)]).expect("a dynamic config");
-    cluster.alter(broker(""), &[("log.retention.ms", DELETE, None)]).expect("a dynamic config");
+    cluster.alter(named("t1"), &[("retention.ms", DELETE, None)]).expect("a topic config can be altered");
+    cluster.alter(broker("1"), &[("log.retention.ms", DELETE, None)]).expect("a dynamic broker config can be altered");
+    cluster.alter(broker(""), &[("log.retention.ms", DELETE, None)]).expect("a dynamic broker config can be altered");
     assert_eq!(cluster.in_force("t1").retention_ms, 3_600_000);
     assert_eq!(cluster.controller.image().broker_configs, BTreeMap::new());
 }
@@ -451,7 +451,7 @@ fn broker_configs_reach_topics() {
 fn configs_that_nobody_knows_are_kept_and_not_shown() {
     let mut cluster = Cluster::new(&[]);
     for resource in ["", "1"] {
-        cluster.alter(broker(resource), &[("plugin.secret", SET, Some("x"))]).expect("a custom config");
+        cluster.alter(broker(resource), &[("plugin.secret", SET, Some("x"))]).expect("a custom config is accepted");
     }
     for name in ["listener.name.x.ssl.kind", "ssl.truststore.type", "security.inter.broker.protocol", "log.retenion.ms"]
     {
@@ -460,11 +460,11 @@ fn configs_that_nobody_knows_are_kept_and_not_shown() {
     }
     let settings = Settings::new(1, BTreeMap::new()).expect("valid settings");
     for (resource, levels) in [("", 1), ("1", 2)] {
-        let entries = describe(cluster.controller.image(), &settings, &broker(resource)).expect("a broker");
-        let shown = entries.iter().find(|entry| entry.name == "plugin.secret").expect("it is set");
+        let entries = describe(cluster.controller.image(), &settings, &broker(resource)).expect("the broker can be described");
+        let shown = entries.iter().find(|entry| entry.name == "plugin.secret").expect("the custom config is listed");
         assert_eq!((shown.value.as_deref(), shown.is_sensitive, shown.synonyms.len()), (None, true, levels));
     }
-    cluster.alter(broker("1"), &[("plugin.secret", DELETE, None)]).expect("it is there");
+    cluster.alter(broker("1"), &[("plugin.secret", DELETE, None)]).expect("a custom config can be deleted");
     assert_eq!(cluster.controller.image().broker_configs, BTreeMap::new());
 }
 
@@ -474,7 +474,7 @@ fn producer_ids_are_given_once() {
     let mut next = 0;
     for count in [1000, 1, -3, i32::MAX] {
         let reply = cluster.handle(ControllerRequest::AllocateProducerIds { count });
-        let ControllerReply::AllocateProducerIds(Ok(mut block)) = reply else { panic!("another reply") };
+        let ControllerReply::AllocateProducerIds(Ok(mut block)) = reply else { panic!("unexpected reply type") };
         assert_eq!(block.first, next);
         next += i64::from(block.count);
         assert!((1..=producer_ids::MAX_BLOCK).contains(&block.count));
@@ -487,18 +487,18 @@ fn producer_ids_are_given_once() {
 fn an_images_records_make_it_again() {
     let mut cluster = Cluster::new(&[("num.partitions", "3")]);
     let founded = cluster.controller.found(|| Uuid([77; 16]));
-    cluster.controller.apply(&founded, 0).expect("the first record");
+    cluster.controller.apply(&founded, 0).expect("the bootstrap records apply");
     assert_eq!(cluster.controller.image().cluster_id.len(), 22);
     assert_eq!(cluster.controller.found(|| Uuid([78; 16])), []);
     cluster.create(vec![topic("t1", -1, -1), topic("t2", 7, 1), with_config("durability", "relaxed")]);
-    cluster.alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))]).expect("a dynamic config");
-    cluster.alter(broker("1"), &[("log.roll.ms", SET, Some("1234"))]).expect("a dynamic config");
+    cluster.alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))]).expect("a dynamic broker config can be altered");
+    cluster.alter(broker("1"), &[("log.roll.ms", SET, Some("1234"))]).expect("a dynamic broker config can be altered");
     cluster.handle(ControllerRequest::AllocateProducerIds { count: 5 });
     let image = cluster.controller.image();
     assert!(cluster.in_force("configured").durability_relaxed);
 
     let mut again = Cluster::new(&[("num.partitions", "3")]);
-    again.controller.apply(&image.to_records(), image.offset).expect("an image's own records");
+    again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
     assert_eq!(again.controller.image(), image);
 }
 
@@ -509,7 +509,7 @@ fn no_level_is_finalised_that_a_node_does_not_support() {
         id,
         voter: Some(Voter { directory_id: Uuid([id as u8; 16]), address: "old:9093".to_owned() }),
     });
-    cluster.controller.apply(&voters, 1).expect("two voters");
+    cluster.controller.apply(&voters, 1).expect("the voter records apply");
     let mut profile = own_profile(None);
     profile.features.remove(SHARE_VERSION);
     let introduction = profiles::Introduction { id: 2, directory_id, address: "new:9093".to_owned(), profile };
@@ -519,7 +519,7 @@ fn no_level_is_finalised_that_a_node_does_not_support() {
     let image = cluster.controller.image().clone();
     assert_eq!((&*image.voters[&2].address, introduction.news_to(&image)), ("new:9093", Vec::new()));
     let mut again = Cluster::new(&[]);
-    again.controller.apply(&image.to_records(), image.offset).expect("an image's own records");
+    again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
     assert_eq!(again.controller.image(), &image);
 
     let updates = vec![FeatureUpdate { name: SHARE_VERSION.to_owned(), level: 1, upgrade_type: 1 }];
@@ -531,10 +531,10 @@ fn no_level_is_finalised_that_a_node_does_not_support() {
     assert_eq!(cluster.handle(raise), ControllerReply::UpdateFeatures(Ok(())));
 }
 
-/// So many items that comparing each with each would take minutes.
+/// Enough items that a quadratic algorithm would take minutes.
 const MANY: usize = 100_000;
 
-/// Names all different, and the same name as often.
+/// Returns `MANY` distinct names, and one name repeated `MANY` times.
 fn many_names() -> [Vec<String>; 2] {
     [(0..MANY).map(|at| format!("many.names_{at}")).collect(), vec!["the.same_name".to_owned(); MANY]]
 }
@@ -545,19 +545,19 @@ fn many_topics_are_created_and_deleted_in_linear_time() {
         let mut cluster = Cluster::new(&[]);
         let distinct: BTreeSet<&String> = names.iter().collect();
         let results = cluster.create(names.iter().map(|name| topic(name, 1, 1)).collect());
-        assert_eq!(results.len(), distinct.len(), "one answer for each name");
-        assert!(results.iter().all(|created| created.result.is_err()), "they are too many, or the same");
-        // As many as one request may make.
+        assert_eq!(results.len(), distinct.len(), "one result per distinct name");
+        assert!(results.iter().all(|created| created.result.is_err()), "excessive and duplicate topics are rejected");
+        // The maximum that one request may create.
         let few = &names[..topics::MAX_PARTITIONS_PER_REQUEST];
         let expected = distinct.len().min(few.len());
         let results = cluster.create(few.iter().map(|name| topic(name, 1, 1)).collect());
         let made = results.iter().filter(|created| created.result.is_ok()).count();
         assert_eq!((results.len(), made), (expected, if distinct.len() == 1 { 0 } else { few.len() }));
 
-        // Each has a twin among those that there are, or is there itself.
+        // Each of these names collides with a topic created above, if any was.
         let topics = few.iter().map(|name| topic(&name.replace('_', "."), 1, 1)).collect();
         let request = ControllerRequest::CreateTopics { topics, validate_only: true };
-        let ControllerReply::CreateTopics(results) = cluster.handle(request) else { panic!("another answer") };
+        let ControllerReply::CreateTopics(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         let collide = |created: &&CreatedTopic| {
             created.result.as_ref().is_err_and(|refusal| refusal.error == ErrorCode::InvalidTopicException)
         };
@@ -566,19 +566,19 @@ fn many_topics_are_created_and_deleted_in_linear_time() {
         let grow = |name: &String| NewPartitions { name: name.clone(), count: 2, assignments: None };
         let request =
             ControllerRequest::CreatePartitions { topics: names.iter().map(grow).collect(), validate_only: true };
-        let ControllerReply::CreatePartitions(results) = cluster.handle(request) else { panic!("another answer") };
+        let ControllerReply::CreatePartitions(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         let grown = results.iter().filter(|(_, result)| result.is_ok()).count();
         assert_eq!((results.len(), grown), (distinct.len(), made));
 
         let by_name = |name: &String| TopicName { name: Some(name.clone()), ..TopicName::default() };
         let request = ControllerRequest::DeleteTopics(names.iter().map(by_name).collect());
-        let ControllerReply::DeleteTopics(results) = cluster.handle(request) else { panic!("another answer") };
+        let ControllerReply::DeleteTopics(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         assert_eq!((results.len(), results.iter().filter(|deleted| deleted.result.is_ok()).count()), (MANY, made));
-        assert_eq!(cluster.controller.image().twin("many_names.0"), None, "what is gone has no twin");
+        assert_eq!(cluster.controller.image().twin("many_names.0"), None, "a deleted topic causes no collision");
     }
 }
 
-/// As many topics as have a million partitions.
+/// Uses 200,000 topics of five partitions each.
 #[test]
 fn a_million_partitions_cost_a_new_topic_nothing_and_survive_a_snapshot() {
     const REQUESTS: usize = 100;
@@ -591,14 +591,14 @@ fn a_million_partitions_cost_a_new_topic_nothing_and_survive_a_snapshot() {
     }
     let before = cluster.controller.image().clone();
     assert_eq!(before.partition_count, 1_000_000);
-    assert_eq!(cluster.decide(one_more()).1.len(), alone, "a decision writes what it changes");
+    assert_eq!(cluster.decide(one_more()).1.len(), alone, "the record count does not depend on the cluster size");
     let image = cluster.controller.image();
     let is_shared = |(id, topic): (&Uuid, &Arc<Topic>)| Arc::ptr_eq(topic, &image.topics[id]);
-    assert!(before.topics.iter().all(is_shared), "an image shares with the one before it what has not changed");
+    assert!(before.topics.iter().all(is_shared), "consecutive images share unchanged topics");
 
-    let records = MetadataRecord::decode_all(records::encode_all(&image.to_records())).expect("whole records");
+    let records = MetadataRecord::decode_all(records::encode_all(&image.to_records())).expect("the snapshot records decode");
     let mut again = Cluster::new(&[]);
-    again.controller.apply(&records, image.offset).expect("an image's own records");
+    again.controller.apply(&records, image.offset).expect("the image's snapshot records apply");
     assert!(again.controller.image() == image);
 }
 
@@ -618,31 +618,31 @@ fn many_resources_are_altered_in_linear_time() {
         };
         let resources = names.iter().map(|name| (ConfigResource::Group(name.clone()), vec![change.clone()])).collect();
         let request = ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false };
-        let ControllerReply::AlterConfigs(results) = cluster.handle(request) else { panic!("another answer") };
+        let ControllerReply::AlterConfigs(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         let altered = results.iter().filter(|(_, result)| result.is_ok()).count();
         assert_eq!((results.len(), altered), (distinct, if distinct == 1 { 0 } else { MANY }));
 
         let update = |name: &String| FeatureUpdate { name: name.clone(), level: 1, upgrade_type: 1 };
         let updates = names.iter().map(update).collect();
         let request = ControllerRequest::UpdateFeatures { updates, validate_only: false };
-        let ControllerReply::UpdateFeatures(refused) = cluster.handle(request) else { panic!("another answer") };
-        assert_eq!(refused.expect_err("no such feature").error, ErrorCode::InvalidUpdateVersion);
+        let ControllerReply::UpdateFeatures(refused) = cluster.handle(request) else { panic!("unexpected reply type") };
+        assert_eq!(refused.expect_err("an unknown feature is rejected").error, ErrorCode::InvalidUpdateVersion);
     }
-    // The same feature at its own level, which is fine but for the second time.
+    // Setting a feature to its current level is valid, but listing it twice is not.
     let same = FeatureUpdate { name: METADATA_VERSION.to_owned(), level: 27, upgrade_type: 1 };
     let request = ControllerRequest::UpdateFeatures { updates: vec![same; MANY], validate_only: false };
-    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("another answer") };
-    assert_eq!(refused.expect_err("each at most once").error, ErrorCode::InvalidRequest);
+    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("unexpected reply type") };
+    assert_eq!(refused.expect_err("a duplicate feature is rejected").error, ErrorCode::InvalidRequest);
 }
 
 #[test]
 fn long_lists_are_edited_in_linear_time() {
     const LIST: &str = "leader.replication.throttled.replicas";
     let mut cluster = Cluster::new(&[]);
-    cluster.create_one(topic("t", 1, 1)).expect("a topic");
+    cluster.create_one(topic("t", 1, 1)).expect("the topic is created");
     let list = |range: std::ops::Range<usize>| range.map(|at| format!("{at}:1")).collect::<Vec<_>>().join(",");
     let (append, subtract) = (2, 3);
-    // A value has 32 767 bytes at most; what is taken out of it may be as long as the request.
+    // A stored value is limited to 32,767 bytes, but the list to subtract may be as long as the request.
     let most = 4_000;
     for (operation, range, expected) in [
         (append, 0..most, list(0..most)),
@@ -651,7 +651,7 @@ fn long_lists_are_edited_in_linear_time() {
         (subtract, 0..MANY, String::new()),
     ] {
         let change = [(LIST, operation, Some(&*list(range)))];
-        cluster.alter(ConfigResource::Topic("t".to_owned()), &change).expect("a right list");
+        cluster.alter(ConfigResource::Topic("t".to_owned()), &change).expect("the list edit succeeds");
         assert_eq!(cluster.topic("t").configs[LIST], expected);
     }
 }
@@ -660,14 +660,14 @@ fn long_lists_are_edited_in_linear_time() {
 fn how_many_replicas_must_be_in_sync_is_the_clusters_matter() {
     let mut cluster = Cluster::new(&[("min.insync.replicas", "2")]);
     let founded = cluster.controller.found(|| Uuid([77; 16]));
-    cluster.controller.apply(&founded, 0).expect("the first records");
+    cluster.controller.apply(&founded, 0).expect("the bootstrap records apply");
     let name = "min.insync.replicas";
     for (operation, value) in [(SET, Some("1")), (DELETE, None)] {
-        let refused = cluster.alter(broker("1"), &[(name, operation, value)]).expect_err("not a broker's matter");
+        let refused = cluster.alter(broker("1"), &[(name, operation, value)]).expect_err("a per-broker value is rejected while ELR is enabled");
         assert_eq!(refused.error, ErrorCode::InvalidConfig);
     }
-    cluster.alter(broker(""), &[(name, SET, Some("3"))]).expect("the cluster's matter");
-    let refused = cluster.alter(broker(""), &[(name, DELETE, None)]).expect_err("it must stay");
+    cluster.alter(broker(""), &[(name, SET, Some("3"))]).expect("the cluster default can be changed");
+    let refused = cluster.alter(broker(""), &[(name, DELETE, None)]).expect_err("the cluster default cannot be removed while ELR is enabled");
     assert_eq!(refused.error, ErrorCode::InvalidConfig);
 
     let level = |level, upgrade_type| {
@@ -676,8 +676,8 @@ fn how_many_replicas_must_be_in_sync_is_the_clusters_matter() {
         ControllerRequest::UpdateFeatures { updates, validate_only: false }
     };
     assert_eq!(cluster.handle(level(0, 2)), ControllerReply::UpdateFeatures(Ok(())));
-    cluster.alter(broker("1"), &[(name, SET, Some("1"))]).expect("each broker may have its own again");
-    cluster.alter(broker(""), &[(name, DELETE, None)]).expect("and the cluster none");
+    cluster.alter(broker("1"), &[(name, SET, Some("1"))]).expect("a per-broker value is allowed without ELR");
+    cluster.alter(broker(""), &[(name, DELETE, None)]).expect("the cluster default can be removed without ELR");
     assert_eq!(cluster.handle(level(1, 1)), ControllerReply::UpdateFeatures(Ok(())));
     assert!(cluster.controller.image().cluster_configs.is_empty());
     assert!(!cluster.controller.image().broker_configs.values().any(|configs| configs.contains_key(name)));
@@ -688,7 +688,7 @@ fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
     let name = "ü".repeat(16_000);
     let update = FeatureUpdate { name: name.clone(), level: 1, upgrade_type: 1 };
     let request = ControllerRequest::UpdateFeatures { updates: vec![update], validate_only: false };
-    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("another answer") };
+    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("unexpected reply type") };
     let image = MetadataImage::default();
     let refusals = [
         refused,
@@ -701,12 +701,12 @@ fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
         .map(drop),
     ];
     for refused in refusals {
-        let message = refused.expect_err("there is no such thing").message.expect("a sentence");
+        let message = refused.expect_err("an unknown name is rejected").message.expect("the error has a message");
         assert!(message.contains("üüü") && message.len() < 400, "{message}");
     }
 }
 
-/// A record as the golden text has it: ids are the names of what they belong to.
+/// Formats a record for the golden file, with topic names in place of ids.
 fn told(record: &MetadataRecord, name_of: impl Fn(&Uuid) -> String) -> String {
     match record {
         MetadataRecord::Topic { name, .. } => format!("topic {name}"),
@@ -727,7 +727,7 @@ fn decisions_are_those_of_the_golden_text() {
     let mut cluster = Cluster::new(&[]);
     crate::golden::check(include_str!("golden.txt"), |line| {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |word: &str| word.parse().expect("a number");
+        let number = |word: &str| word.parse().expect("the argument is a number");
         let request = match words[..] {
             ["create", name, partitions, ref configs @ ..] => {
                 let setting = |text: &&str| {
@@ -744,7 +744,7 @@ fn decisions_are_those_of_the_golden_text() {
                 let new = NewPartitions { name: name.to_owned(), count: number(count), assignments: None };
                 ControllerRequest::CreatePartitions { topics: vec![new], validate_only: false }
             }
-            _ => panic!("no command: {line}"),
+            _ => panic!("unknown command: {line}"),
         };
         let before = cluster.controller.image().clone();
         let (reply, records) = cluster.decide(request);
@@ -752,12 +752,12 @@ fn decisions_are_those_of_the_golden_text() {
             ControllerReply::CreateTopics(created) => created[0].result.as_ref().err().cloned(),
             ControllerReply::DeleteTopics(deleted) => deleted[0].result.as_ref().err().cloned(),
             ControllerReply::CreatePartitions(grown) => grown[0].1.as_ref().err().cloned(),
-            other => panic!("not an answer to this: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         };
         let after = cluster.controller.image();
         let name_of = |id: &Uuid| {
             let topic = after.topics.get(id).or_else(|| before.topics.get(id));
-            topic.expect("records are about topics that there are").name.clone()
+            topic.expect("records refer to existing topics").name.clone()
         };
         let answer = refused.map_or_else(
             || "done".to_owned(),

@@ -1,18 +1,19 @@
-//! Delegation tokens: which records their making and their ends become.
+//! Turns the creation, renewal and expiry of delegation tokens into metadata records.
 //!
-//! The invariant: a token that has ended never serves again. Who may do what to one is for the broker that is asked.
+//! Invariant: an expired token never becomes valid again. The broker that receives a request authorizes it.
 
 use super::Context;
 use crate::metadata::records::MetadataRecord;
 use crate::metadata::tokens::{DelegationToken, Tokens};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// Whoever has authenticated may ask for tokens, and they share their memory with the ACLs: so all tokens leave half of it.
+/// All tokens together may use half of the settings memory, which they share with ACLs. The limit is needed because any
+/// authenticated user can request tokens.
 const PART_OF_SETTINGS: usize = 2;
-/// And those that one user has asked for leave most of that half to others.
+/// The tokens of one requester may use an eighth of the memory for tokens.
 const PART_OF_TOKENS: usize = 8;
 
-/// Those that have expired go with it: only new ones can make them more.
+/// Creates a token and deletes all expired ones. Cleaning up here is enough, because only creation adds tokens.
 pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &DelegationToken) -> Result<(), Refusal> {
     let (mut of_requester, mut bytes) = (token.bytes(), token.bytes());
     for (id, old) in &context.image.tokens {
@@ -32,7 +33,8 @@ pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &Delegati
     Ok(())
 }
 
-/// See [`super::ControllerRequest::EndDelegationToken`].
+/// Returns the record that changes a token's expiry or deletes it; see
+/// [`super::ControllerRequest::SetDelegationTokenExpiry`].
 pub(super) fn end(tokens: &Tokens, id: &str, expiry_ms: i64, now_ms: i64) -> Result<MetadataRecord, Refusal> {
     let token = tokens.get(id).ok_or(Refusal::plain(ErrorCode::DelegationTokenNotFound))?;
     let token = match expiry_ms.min(token.max_ms) {
@@ -52,7 +54,7 @@ mod tests {
         let tokens = Tokens::default().insert("a".to_owned(), DelegationToken::ending_at(50));
         let ends = |id, expiry_ms, now_ms| match end(&tokens, id, expiry_ms, now_ms) {
             Ok(MetadataRecord::DelegationToken { token, .. }) => Ok(token.map(|token| token.expiry_ms)),
-            other => Err(other.expect_err("it is about a token").error),
+            other => Err(other.expect_err("a successful result is a token record").error),
         };
         assert_eq!((ends("a", 70, 49), ends("a", 700, 49)), (Ok(Some(70)), Ok(Some(100))));
         assert_eq!((ends("a", 49, 49), ends("a", 60, 60)), (Ok(None), Ok(None)));

@@ -1,7 +1,7 @@
-//! CreateTopics, DeleteTopics, CreatePartitions: which records a request becomes, or why it is refused.
+//! Validates CreateTopics, DeleteTopics and CreatePartitions requests and turns them into metadata records.
 //!
-//! Decides on an image alone. Each item of a request succeeds or fails by itself. Messages have the words of
-//! Kafka's `ReplicationControlManager` and `Topic`, for tools show them.
+//! Decisions are based on the image only, and each item of a request succeeds or fails independently. Error messages
+//! match Kafka's `ReplicationControlManager` and `Topic`, because tools display them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,19 +19,20 @@ use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataRecord, is_internal, random_id};
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// The longest topic name (`Topic.java`): directories are named after topics.
+/// Maximum length of a topic name, as in Kafka's `Topic.java`. The name must fit in a directory name.
 pub const MAX_NAME_BYTES: usize = 249;
-/// Most partitions that one request makes (`ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
+/// Maximum number of partitions that one request may create (Kafka's
+/// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
-/// What it costs to describe a topic's configs (see [`crate::io::Pace`]).
+/// The yield budget cost of describing one topic's configs (see [`crate::io::Pace`]).
 const DESCRIBE_COST: usize = 50;
-/// Kafka's own log of metadata; clients may not have a topic of that name.
+/// The name of Kafka's metadata log, which clients cannot use as a topic name.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
 
-/// Checks a topic's name.
+/// Validates a topic name.
 ///
 /// # Errors
-/// INVALID_TOPIC_EXCEPTION and why.
+/// INVALID_TOPIC_EXCEPTION, with the reason.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     let why = if name.is_empty() {
@@ -48,11 +49,11 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     Err(Refusal::new(ErrorCode::InvalidTopicException, format!("Topic name is invalid: {why}")))
 }
 
-/// How many partitions a request may make yet.
+/// The number of partitions that a request may still create, under the per-request limit and the memory limit.
 struct Room {
     in_request: usize,
     in_memory: usize,
-    /// Whose memory that is.
+    /// The node whose memory sets the limit, as named in the error message.
     of: String,
 }
 
@@ -66,7 +67,7 @@ impl Room {
         Room { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, of }
     }
 
-    /// Takes room for so many of that topic.
+    /// Reserves `partitions` partitions for `topic`, or fails with POLICY_VIOLATION.
     fn take(&mut self, topic: &str, partitions: usize) -> Result<(), Refusal> {
         let refused = |why: String| Err(Refusal::new(ErrorCode::PolicyViolation, why));
         if partitions > self.in_request {
@@ -76,7 +77,7 @@ impl Room {
         let in_memory = self.in_memory.saturating_sub(kept);
         if partitions > in_memory {
             return refused(format!(
-                "{} has memory for {in_memory} more partitions: give it more with --memory.",
+                "{} has memory for {in_memory} more partitions. Increase --memory to create more.",
                 self.of
             ));
         }
@@ -90,7 +91,8 @@ fn too_many() -> Refusal {
     Refusal::new(ErrorCode::PolicyViolation, "Excessively large number of partitions per request.")
 }
 
-/// How many partitions the topics would have together, if all could be made. With too many none is (KAFKA-17870).
+/// Returns the total number of partitions requested. If it exceeds the per-request limit, no topic is created
+/// (KAFKA-17870).
 fn wanted_partitions<'t>(context: &Context<'_>, topics: impl Iterator<Item = &'t NewTopic>) -> i64 {
     let default = context.image.broker_values(context.settings).number("num.partitions");
     topics.map(|topic| topic.wanted_partitions(default).max(0)).sum()
@@ -110,7 +112,7 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
         context.pace.spend(1).await;
         let result = match counts[topic.name.as_str()] {
             1 => create_one(context, topic, validate_only, &mut room),
-            // One answer for all of them.
+            // Duplicates of a name share one result.
             _ if !answered.insert(&topic.name) => continue,
             _ => Err(Refusal::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
         };
@@ -144,8 +146,8 @@ fn create_one(
     let id = if validate_only { Uuid::ZERO } else { new_id(context) };
     let state = NewTopicState {
         id,
-        partitions: i32::try_from(replicas.len()).expect("bounded above"),
-        replication_factor: i16::try_from(replication_factor).expect("bounded by the brokers"),
+        partitions: i32::try_from(replicas.len()).expect("the partition count is within the per-request limit"),
+        replication_factor: i16::try_from(replication_factor).expect("the replication factor is at most the broker count"),
         configs,
     };
     if !validate_only {
@@ -163,7 +165,7 @@ fn check_name_is_free(context: &Context<'_>, name: &str) -> Result<(), Refusal> 
     if context.image.names.contains_key(name) {
         return Err(Refusal::new(ErrorCode::TopicAlreadyExists, format!("Topic '{name}' already exists.")));
     }
-    // With a twin of theirs in the way they could never be made, and there would be no groups.
+    // Also reject names that collide with an internal topic, which could otherwise never be created.
     let of_coordinators =
         Kind::ALL.map(Kind::topic).into_iter().find(|own| *own != name && *own == name.replace('.', "_"));
     match context.image.twin(name).or(of_coordinators) {
@@ -186,7 +188,7 @@ fn settings(configs: &[Setting]) -> Result<BTreeMap<String, String>, Refusal> {
     Ok(settings)
 }
 
-/// A random id; never one whose text begins with '-', which command lines would take for an option.
+/// Returns an unused random topic id. Its text form never starts with '-', which command lines would read as an option.
 fn new_id(context: &mut Context<'_>) -> Uuid {
     loop {
         let id = random_id(context.random);
@@ -215,7 +217,7 @@ fn push_topic(
 
 fn push_partitions(context: &mut Context<'_>, topic_id: Uuid, first: usize, replicas: Vec<Vec<i32>>) {
     for (index, replicas) in (first..).zip(replicas) {
-        let partition = i32::try_from(index).expect("bounded above");
+        let partition = i32::try_from(index).expect("the partition index fits in an i32");
         let isr = replicas.iter().copied().filter(|replica| !context.image.is_fenced(*replica)).collect();
         let state = PartitionState::new(replicas, isr);
         context.records.push(MetadataRecord::Partition { topic_id, partition, state });
@@ -288,8 +290,9 @@ fn grow(context: &mut Context<'_>, new: &NewPartitions, validate_only: bool, roo
     let unknown = || Refusal::plain(ErrorCode::UnknownTopicOrPartition);
     let id = *context.image.names.get(&new.name).ok_or_else(unknown)?;
     if Kind::ALL.iter().any(|kind| kind.topic() == new.name) {
-        // What was committed under the keys would be looked for elsewhere.
-        let why = format!("The partitions of {} cannot become more: their number says which one has a key.", new.name);
+        // Existing keys would map to different partitions, and their state would not be found.
+        let why = format!("Cannot add partitions to internal topic {}, because the partition count determines where each key \
+             is stored.", new.name);
         return Err(Refusal::new(ErrorCode::InvalidPartitions, why));
     }
     let topic = context.image.topics[&id].clone();

@@ -1,39 +1,39 @@
-//! Who votes in the quorum: one voter comes or goes at a time, and only when an operator says so.
+//! Changes the voters of the metadata quorum: one voter at a time, and only on an operator's request.
 //!
-//! The errors are those of Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
+//! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
 use super::Context;
 use crate::metadata::MetadataRecord;
 use crate::metadata::brokers::Voter;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// The quorum as its leader sees it.
+/// The state of the metadata quorum as seen by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumState {
-    /// The node that leads it.
+    /// The node id of the quorum leader.
     pub leader: i32,
-    /// Its term.
+    /// The leader's Raft term.
     pub term: u64,
-    /// The offset of the last entry that is committed.
+    /// The offset of the last committed entry.
     pub committed: i64,
-    /// Voters, and others that follow the metadata.
+    /// The replication progress of the voters and observers.
     pub nodes: Vec<NodeState>,
 }
 
-/// How far a node has followed the metadata.
+/// One node's progress in replicating the metadata log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeState {
-    /// Its id.
+    /// The node id.
     pub id: i32,
-    /// That of the data directory with its metadata log.
+    /// The id of the data directory that holds the node's metadata log.
     pub directory_id: Uuid,
-    /// Whether it has a vote.
+    /// True for a voter, false for an observer.
     pub is_voter: bool,
-    /// The offset of the last entry that it has applied; −1 if nobody knows.
+    /// The offset of the last entry that the node applied, or −1 if unknown.
     pub applied: i64,
-    /// When it was last heard, in milliseconds since 1970; −1 for never.
+    /// When the leader last heard from the node, in milliseconds since the Unix epoch; −1 if never.
     pub heard_ms: i64,
-    /// When it last had all that was committed, likewise.
+    /// When the node last had all committed entries, in milliseconds since the Unix epoch; −1 if never.
     pub caught_up_ms: i64,
 }
 
@@ -44,10 +44,10 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
         return Err(Refusal::new(ErrorCode::DuplicateVoter, why));
     }
     if voters.is_empty() {
-        let why = "This broker is alone; start it with --controllers, so that others can reach it.";
+        let why = "This broker runs in single-node mode. Restart it with --controllers before adding voters.";
         return Err(Refusal::new(ErrorCode::InvalidRequest, why));
     }
-    // A broker has said where other nodes reach it.
+    // Default to the cluster address in the broker's registration.
     let of_broker = || context.image.brokers.get(&id)?.cluster_address();
     let address = Some(voter.address.clone()).filter(|address| !address.is_empty()).or_else(of_broker);
     let voter = &Voter { address: address.unwrap_or_default(), ..voter.clone() };
@@ -60,7 +60,7 @@ pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(
 
 pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), Refusal> {
     let voters = &context.image.voters;
-    // The last voter is not removed either, and Kafka says so with the same error.
+    // The last voter cannot be removed either. Kafka uses the same error for that.
     if voters.len() < 2 || voters.get(&id).is_none_or(|voter| voter.directory_id != directory_id) {
         let ids: Vec<i32> =
             if voters.is_empty() { vec![context.settings.node_id] } else { voters.keys().copied().collect() };

@@ -1,12 +1,14 @@
-//! Coordinators: which records and answers a request of a group or of a transaction becomes.
+//! The group, transaction and share coordinators, as pure state machines.
 //!
-//! A coordinator is a state machine over one partition of an internal topic. Its state is that partition's
-//! records, replayed in order, and what clients that wait have asked; a request becomes records to append and
-//! answers. The invariant that whoever drives a machine keeps: an answer leaves only when all records that
-//! were appended before it are on stable storage, so that nobody sees state that a crash could take back. If
-//! an append fails the machine is thrown away and built anew by replay; there is no other rollback.
+//! Each coordinator serves one partition of an internal topic. Its state consists of that partition's records, replayed
+//! in order, and the requests that are still waiting for a response. Handling a request yields records to append and
+//! responses to send.
 //!
-//! Knows no logs, no clocks and no connections: times come in as numbers.
+//! The driver must send a response only after all records appended before it are durable, so that clients never see
+//! state that a crash could undo. If an append fails, the driver discards the state machine and rebuilds it by replay;
+//! there is no other rollback.
+//!
+//! This module does no I/O and reads no clock: the caller passes in the time.
 
 pub mod group;
 pub(crate) mod offsets;
@@ -27,38 +29,37 @@ use group::{GroupCoordinator, GroupReply, GroupRequest};
 use share_state::{ShareAction, ShareConfig, ShareCoordinator, ShareReply, ShareRequest};
 use transaction::{TransactionConfig, TransactionCoordinator, TransactionReply, TransactionRequest};
 
-/// The topic that groups and committed offsets are kept in.
+/// The internal topic that stores group metadata and committed offsets.
 pub(crate) const GROUP_TOPIC: &str = "__consumer_offsets";
 
-/// The topic that transactional ids are kept in.
+/// The internal topic that stores the state of transactional ids.
 pub const TRANSACTION_TOPIC: &str = "__transaction_state";
 
-/// The topic that the state of share partitions is kept in.
+/// The internal topic that stores the state of share partitions.
 pub(crate) const SHARE_TOPIC: &str = "__share_group_state";
 
-/// Bytes of a client's name that stand in its members' ids: a text has 32 767 at most.
+/// Maximum bytes of a client's name used as the prefix of a member id. Protocol strings are limited to 32,767 bytes.
 const LONGEST_NAME: usize = 32_000;
 
-/// Stands for a request whose answer is still to come. The driver gives each request another one, and each
-/// is answered once.
+/// Identifies a pending request. The driver gives each request a unique ticket, and each ticket gets exactly one reply.
 pub(crate) type Ticket = u64;
 
-/// Which machine an internal topic is for.
+/// The type of a coordinator. Each type has its own internal topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Groups and committed offsets.
+    /// The group coordinator, which manages groups and committed offsets.
     Group,
-    /// Transactional ids.
+    /// The transaction coordinator, which manages transactional ids.
     Transaction,
-    /// Share partitions.
+    /// The share coordinator, which stores the state of share partitions.
     Share,
 }
 
 impl Kind {
-    /// All of them.
+    /// All coordinator types.
     pub const ALL: [Kind; 3] = [Kind::Group, Kind::Transaction, Kind::Share];
 
-    /// The topic whose partitions have a machine of this kind each.
+    /// Returns the name of the internal topic that stores this coordinator's state.
     pub fn topic(self) -> &'static str {
         match self {
             Kind::Group => GROUP_TOPIC,
@@ -68,52 +69,52 @@ impl Kind {
     }
 }
 
-/// The partition of an internal topic of `partitions` that a group or a transactional id belongs to: that of
-/// Java's `String.hashCode`, by which clients and tools find it too.
+/// Maps a group id or transactional id to a partition of an internal topic with `partitions` partitions. Uses Java's
+/// `String.hashCode`, as Kafka's clients and tools do.
 pub fn partition_of(key: &str, partitions: usize) -> i32 {
     let hash = key.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
-    // The absolute value, and zero for the number that has none (`Utils.abs`).
+    // Like Kafka's `Utils.abs`: `i32::MIN` maps to zero.
     let positive = hash.checked_abs().unwrap_or(0);
-    positive % i32::try_from(partitions.max(1)).expect("a topic's partitions are bounded")
+    positive % i32::try_from(partitions.max(1)).expect("a topic's partition count fits in an i32")
 }
 
-/// What a step is decided on besides the machine's own state.
+/// The external inputs to a coordinator step: time, topic metadata, resource limits and randomness.
 pub(crate) struct Context<'a> {
-    /// A monotonic clock in milliseconds; for deadlines.
+    /// Monotonic time in milliseconds, used for deadlines.
     pub now_ms: u64,
-    /// Milliseconds since 1970; for timestamps in records.
+    /// Milliseconds since the Unix epoch, used for timestamps in records.
     pub wall_clock_ms: i64,
-    /// Whether that clock has jumped lately: nothing is taken for old then.
+    /// True if the wall clock jumped recently. Age-based expiration is suspended while this is set.
     pub clock_is_doubtful: bool,
-    /// The topics there are.
+    /// The topics that currently exist.
     pub topics: &'a Topics,
-    /// Whether there is room for records. Without it a decision that needs some is refused, or put off.
+    /// Whether there is disk space to append records. If not, operations that need to write are rejected or postponed.
     pub has_room: bool,
-    /// The largest record that can be appended, in bytes of its key and value. A decision that needs a larger one is
-    /// refused.
+    /// Maximum size of a record's key plus value, in bytes. An operation that needs a larger record is rejected.
     pub largest_record: usize,
-    /// By how many bytes what is remembered may grow. A request for which it would have to grow by more is refused with
-    /// COORDINATOR_LOAD_IN_PROGRESS, upon which clients ask again.
+    /// Bytes by which the coordinator's in-memory state may still grow. A request that needs more is rejected with
+    /// COORDINATOR_LOAD_IN_PROGRESS, which clients retry.
     pub memory_left: usize,
-    /// What of that is not for newcomers: however many there are, those who are known go on.
+    /// The part of `memory_left` reserved for existing clients, so that they keep working however many new clients
+    /// arrive.
     pub kept_for_known: usize,
-    /// 64 random bits.
+    /// Returns 64 random bits per call.
     pub random: &'a mut dyn FnMut() -> u64,
 }
 
 impl Context<'_> {
-    /// Who asks is not known yet.
+    /// Subtracts the reserve for existing clients from `memory_left`. Called for a request from a new client.
     fn leave_memory_to_known(&mut self) {
         self.memory_left = self.memory_left.saturating_sub(self.kept_for_known);
     }
 
-    /// An id for a member that has none: its name, and what makes it unique. One that is nearly as long as a text may be is cut,
-    /// so that the id is no longer than that.
+    /// Generates a member id of the form `name-UUID`. A very long name is truncated so that the id fits in a protocol
+    /// string.
     pub(crate) fn member_id(&mut self, name: &str) -> String {
         format!("{}-{}", &name[..name.floor_char_boundary(LONGEST_NAME)], self.random_id())
     }
 
-    /// A random id in the form of Java's `UUID.randomUUID`.
+    /// Returns a random id in the format of Java's `UUID.randomUUID`.
     pub(crate) fn random_id(&mut self) -> String {
         let (high, low) = ((self.random)(), (self.random)());
         let (high, low) = (high & !0xf000 | 0x4000, low & !(0b11 << 62) | 0b10 << 62);
@@ -122,7 +123,7 @@ impl Context<'_> {
     }
 }
 
-/// The topics there are, as coordinators see them; and what is set for single groups.
+/// The coordinators' view of cluster metadata: the existing topics and the per-group config overrides.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Topics {
     by_name: BTreeMap<String, TopicInfo>,
@@ -131,17 +132,17 @@ pub(crate) struct Topics {
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// A topic.
+/// The metadata that coordinators need about a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TopicInfo {
-    /// Its id.
+    /// The topic id.
     pub id: Uuid,
-    /// How many partitions it has.
+    /// The number of partitions.
     pub partitions: i32,
 }
 
 impl Topics {
-    /// The topics of these names.
+    /// Creates a view that contains the given topics.
     #[cfg(test)]
     pub(crate) fn new(topics: impl IntoIterator<Item = (String, TopicInfo)>) -> Topics {
         let by_name: BTreeMap<_, _> = topics.into_iter().collect();
@@ -149,7 +150,7 @@ impl Topics {
         Topics { by_name, names, ..Topics::default() }
     }
 
-    /// From now on this is set for the group, under Kafka's names of group configs.
+    /// Replaces the config overrides of `group`. The keys are Kafka's group config names.
     pub(crate) fn set_group_settings(&mut self, group: &str, settings: BTreeMap<String, String>) {
         match settings.is_empty() {
             true => drop(self.group_settings.remove(group)),
@@ -157,17 +158,17 @@ impl Topics {
         }
     }
 
-    /// The number that is set for the group, if one is.
+    /// Returns the numeric config override `name` of `group`, or `None` if it is unset or does not parse.
     pub(crate) fn group_number<T: std::str::FromStr>(&self, group: &str, name: &str) -> Option<T> {
         self.group_settings.get(group)?.get(name)?.trim().parse().ok()
     }
 
-    /// The topic of that name.
+    /// Looks up a topic by name.
     pub(crate) fn get(&self, name: &str) -> Option<TopicInfo> {
         self.by_name.get(name).copied()
     }
 
-    /// There is such a topic, of that id, from now on.
+    /// Adds a topic, replacing any topic of the same name.
     pub(crate) fn insert(&mut self, name: &str, topic: TopicInfo) {
         self.changes += 1;
         if let Some(before) = self.by_name.insert(name.to_owned(), topic) {
@@ -176,7 +177,8 @@ impl Topics {
         self.names.insert(topic.id, name.to_owned());
     }
 
-    /// There is no topic of that id any more: its name, if no other one has it by now.
+    /// Removes the topic with this id. Returns its name, or `None` if the id is unknown or the name now belongs to
+    /// another topic.
     pub(crate) fn remove(&mut self, id: Uuid) -> Option<String> {
         self.changes += 1;
         let name = self.names.remove(&id)?;
@@ -189,36 +191,36 @@ impl Topics {
         }
     }
 
-    /// The name of the topic with that id.
+    /// Returns the name of the topic with this id.
     pub(crate) fn name(&self, id: Uuid) -> Option<&str> {
         self.names.get(&id).map(String::as_str)
     }
 
-    /// The first name after this one.
+    /// Returns the next topic name after `name` in sort order.
     pub(crate) fn name_after(&self, name: &str) -> Option<&str> {
         self.by_name.range::<str, _>((Excluded(name), Unbounded)).next().map(|(name, _)| name.as_str())
     }
 
-    /// How often topics have come, gone or grown.
+    /// Returns a counter that increases whenever a topic is created, is deleted or gains partitions.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 }
 
-/// A record to append; without a value it ends what the key stands for.
+/// A record to append to the coordinator's log. A record without a value is a tombstone for its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record {
     /// The key, in Kafka's format.
     pub key: Bytes,
-    /// The value, in Kafka's format.
+    /// The value, in Kafka's format. `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl Record {
-    /// What a record takes besides its key and value, at most, in bytes: lengths, attributes, timestamp, offset, headers.
+    /// Maximum bytes that a record needs besides its key and value: lengths, attributes, timestamp, offset and headers.
     const OVERHEAD: usize = 32;
 
-    /// What it takes in a log, at most, in bytes.
+    /// Returns an upper limit on the record's size in the log, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         Record::size_of(&self.key, self.value.as_deref())
     }
@@ -228,73 +230,74 @@ impl Record {
     }
 }
 
-/// The producer in whose transaction records stand.
+/// The id and epoch of a transactional producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Producer {
-    /// Its id.
+    /// The producer id.
     pub id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
 }
 
-/// The end of a transaction, to be written to each of its partitions.
+/// The commit or abort markers to write to every partition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Markers {
-    /// Whose it is.
+    /// The transactional id that owns the transaction.
     pub transactional_id: String,
-    /// Its producer, with the epoch of the markers.
+    /// The producer id and epoch to write in the markers.
     pub producer: Producer,
-    /// Whether it is committed; if not, aborted.
+    /// True for a commit, false for an abort.
     pub committed: bool,
-    /// Whether the epoch was raised for the markers.
+    /// Whether the producer epoch was bumped for these markers.
     pub bumped: bool,
-    /// Where, by topic.
+    /// The partitions that need a marker, by topic name.
     pub partitions: BTreeMap<String, BTreeSet<i32>>,
 }
 
-/// What a request, a deadline or a change of topics becomes.
+/// The output of a coordinator after it handles a request, a timeout or a topic change.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
-    /// Records to append now, in this order. The machine's state counts on them already.
+    /// Records to append now, in order. They are already applied to the in-memory state.
     pub records: Vec<Record>,
-    /// The producer in whose transaction the records stand, if in one.
+    /// The producer whose transaction the records belong to. `None` for non-transactional records.
     pub producer: Option<Producer>,
-    /// Answers, to leave when these records and all before them are durable.
+    /// Replies to send once this step's records and all earlier records are durable.
     pub replies: Vec<(Ticket, Reply)>,
-    /// Markers, to be written when these records and all before them are durable. When all of them are durable
-    /// too, the machine is told by [`Machine::markers_written`].
+    /// Transaction markers to write once this step's records and all earlier records are durable. When the markers are
+    /// durable too, the driver calls [`StateMachine::on_markers_written`].
     pub markers: Vec<Markers>,
-    /// No load needs what the log holds before this offset, once these records and all before them are durable.
+    /// The first offset needed to reload the state. The log before it may be deleted once this step's records and all
+    /// earlier records are durable.
     pub first_needed: Option<i64>,
 }
 
 impl Step {
-    /// A step that is nothing but a refusal.
+    /// Returns a step that only rejects the request with `error`.
     pub(crate) fn refused(ticket: Ticket, error: ErrorCode) -> Step {
         let mut step = Step::default();
         step.reply(ticket, error);
         step
     }
 
-    /// Answers a ticket.
+    /// Queues the reply to the request identified by `ticket`.
     pub(crate) fn reply(&mut self, ticket: Ticket, reply: impl Into<Reply>) {
         self.replies.push((ticket, reply.into()));
     }
 }
 
-/// What a machine is asked. Travels between cores.
+/// A request to a coordinator. May be sent between cores.
 #[derive(Debug)]
 pub enum Request {
-    /// Of the group coordinator.
+    /// A request to the group coordinator.
     Group(GroupRequest),
-    /// Of the transaction coordinator.
+    /// A request to the transaction coordinator.
     Transaction(TransactionRequest),
-    /// Of the share coordinator.
+    /// A request to the share coordinator.
     Share(ShareRequest),
 }
 
 impl Request {
-    /// Whether it records nothing as a rule, so that it does not wait until something can be recorded.
+    /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
             Request::Group(request) => request.is_urgent(),
@@ -303,7 +306,7 @@ impl Request {
         }
     }
 
-    /// What [`Machine::look_up`] wanted is known now.
+    /// Attaches the result of the lookup returned by [`StateMachine::regex_lookup`] to the request.
     pub(crate) fn take_looked_up(&mut self, it: LookedUp) {
         if let Request::Group(GroupRequest::ConsumerHeartbeat { looked_up, .. }) = self {
             *looked_up = Some(Box::new(it));
@@ -311,22 +314,22 @@ impl Request {
     }
 }
 
-/// The answer to a request.
+/// A coordinator's reply to a request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// Of the group coordinator.
+    /// A reply from the group coordinator.
     Group(GroupReply),
-    /// Of the transaction coordinator.
+    /// A reply from the transaction coordinator.
     Transaction(TransactionReply),
-    /// Of the share coordinator.
+    /// A reply from the share coordinator.
     Share(ShareReply),
-    /// The request as a whole is refused: the coordinator is loading, or is not here, or could not write; or
-    /// the request is wrong as a whole. Whoever asked knows the form that its answer has.
+    /// The whole request failed: the coordinator is loading, is on another broker or could not write, or the request is
+    /// invalid. The caller builds the API-specific error response.
     Refused(ErrorCode),
 }
 
 impl Reply {
-    /// How much it has of subscriptions and assignments, which members may make a megabyte each.
+    /// Returns the bytes of member subscriptions and assignments in the reply. Each can be as large as a megabyte.
     pub(crate) fn bytes_of_members(&self) -> usize {
         match self {
             Reply::Group(GroupReply::Join(joined)) => joined.members.iter().map(|member| member.metadata.len()).sum(),
@@ -348,31 +351,31 @@ impl From<ErrorCode> for Reply {
     }
 }
 
-/// What machines are configured by.
+/// The configuration of all coordinators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Config {
-    /// Growth of the log of groups or of transactions after which the state is written anew, in bytes of records.
+    /// Bytes of records appended to a group or transaction log after which a new snapshot is written.
     pub snapshot_after_bytes: u64,
-    /// The group coordinator's part.
+    /// Group coordinator settings.
     pub group: GroupConfig,
-    /// The transaction coordinator's part.
+    /// Transaction coordinator settings.
     pub transaction: TransactionConfig,
-    /// The share coordinator's part.
+    /// Share coordinator settings.
     pub share: ShareConfig,
 }
 
-/// A coordinator over one partition.
+/// The coordinator state machine for one partition of an internal topic.
 pub(crate) enum Machine {
-    /// Of groups and offsets.
+    /// Manages groups and committed offsets.
     Group(Box<GroupCoordinator>),
-    /// Of transactional ids.
+    /// Manages transactional ids.
     Transaction(Box<TransactionCoordinator>),
-    /// Of share partitions.
+    /// Manages the state of share partitions.
     Share(Box<ShareCoordinator>),
 }
 
 impl Machine {
-    /// A machine of which nothing has been replayed yet.
+    /// Creates an empty state machine, ready for log replay.
     pub(crate) fn new(kind: Kind, config: &Config) -> Machine {
         match kind {
             Kind::Group => {
@@ -386,10 +389,10 @@ impl Machine {
         }
     }
 
-    /// Takes a record of the partition's log, in the order of the log.
+    /// Applies one record of the partition's log. Records must be passed in log order.
     ///
     /// # Errors
-    /// If the record is not one that this machine understands; it then leaves no trace.
+    /// Fails if the record cannot be decoded. The record then has no effect.
     pub(crate) fn replay(
         &mut self,
         offset: i64,
@@ -404,7 +407,7 @@ impl Machine {
         }
     }
 
-    /// The records of its last step stand in the log, the first at this offset and the rest right after.
+    /// Reports that the records of the last step were appended at consecutive offsets, starting at `first_offset`.
     pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
         match self {
             Machine::Group(groups) => groups.appended(first_offset, records),
@@ -413,26 +416,25 @@ impl Machine {
         }
     }
 
-    /// A marker of the log: the producer's transaction has ended. For a replay and for a marker that is
-    /// appended while the machine runs alike.
+    /// Applies a commit or abort marker of `producer_id`. Called both during replay and for markers appended later.
     pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
         match self {
             Machine::Group(groups) => groups.transaction_ended(producer_id, committed),
-            // Their own logs are in no transaction.
+            // These logs contain no transactional records.
             Machine::Transaction(_) | Machine::Share(_) => {}
         }
     }
 
-    /// Records of the log that is replayed are lost here.
+    /// Reports that records are missing from the log at the current replay position.
     pub(crate) fn replay_loss(&mut self) {
         match self {
             Machine::Transaction(transactions) => transactions.replay_loss(),
-            // Older offsets and states make clients read again.
+            // Falling back to older offsets or share state only makes clients read records again.
             Machine::Group(_) | Machine::Share(_) => {}
         }
     }
 
-    /// Markers that a step gave out are durable, all of them.
+    /// Reports that the transaction markers requested by an earlier step are durable on all their partitions.
     pub(crate) fn markers_written(&mut self, context: &mut Context<'_>, markers: &Markers) -> Step {
         match self {
             Machine::Group(_) | Machine::Share(_) => Step::default(),
@@ -440,7 +442,7 @@ impl Machine {
         }
     }
 
-    /// The whole log has been replayed; what the state demands in time is scheduled from now.
+    /// Reports that log replay is complete, and starts the timers that the loaded state needs.
     pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
         match self {
             Machine::Group(groups) => groups.loaded(context),
@@ -449,8 +451,9 @@ impl Machine {
         }
     }
 
-    /// What is to be looked up for the request: before it is handled, and then [taken by it](Request::take_looked_up), or
-    /// beside it, and then [noted](Machine::note_looked_up).
+    /// Returns the subscription regex lookup that the request needs, if any. The lookup either runs first and is
+    /// [attached to the request](Request::attach_resolved_regex), or runs in the background and is [stored
+    /// later](StateMachine::store_resolved_regex).
     pub(crate) fn look_up(&mut self, now_ms: u64, request: &Request) -> Option<(LookUp, Wait)> {
         match (self, request) {
             (Machine::Group(groups), Request::Group(request)) => groups.look_up(now_ms, request),
@@ -458,14 +461,14 @@ impl Machine {
         }
     }
 
-    /// See [`Machine::look_up`].
+    /// Stores the result of a background lookup returned by [`StateMachine::regex_lookup`].
     pub(crate) fn note_looked_up(&mut self, looked_up: LookedUp) {
         if let Machine::Group(groups) = self {
             groups.note_looked_up(looked_up);
         }
     }
 
-    /// Takes a request. Its ticket is answered in this step or in a later one.
+    /// Handles a request. The reply to `ticket` is in the returned step or in a later one.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: Request) -> Step {
         match (self, request) {
             (Machine::Group(groups), Request::Group(request)) => groups.handle(context, ticket, request),
@@ -479,8 +482,8 @@ impl Machine {
         }
     }
 
-    /// The topics in the context are other ones than before; those of the names in `gone` are not there any more, or
-    /// any may be if there is none.
+    /// Handles a change to `context.topics`. `removed` lists the deleted topics by name and id; `None` means that any
+    /// topic may have been deleted.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, gone: Option<&[(String, Uuid)]>) -> Step {
         match self {
             Machine::Group(groups) => groups.topics_changed(context, gone),
@@ -489,7 +492,7 @@ impl Machine {
         }
     }
 
-    /// Whether just these markers are still to be written.
+    /// Returns true if exactly these transaction markers still have to be written.
     pub(crate) fn wants(&self, markers: &Markers) -> bool {
         match self {
             Machine::Transaction(transactions) => transactions.wants(markers),
@@ -497,7 +500,7 @@ impl Machine {
         }
     }
 
-    /// Does what is due. It may be called too early.
+    /// Processes expired timers. Calling this before the next deadline is harmless.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         match self {
             Machine::Group(groups) => groups.tick(context),
@@ -506,7 +509,7 @@ impl Machine {
         }
     }
 
-    /// About what it keeps in memory, in bytes.
+    /// Returns the estimated size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Machine::Group(groups) => groups.memory_bytes(),
@@ -515,7 +518,7 @@ impl Machine {
         }
     }
 
-    /// When [`Machine::tick`] is to be called next, on the clock of [`Context::now_ms`].
+    /// Returns when [`StateMachine::tick`] should next be called, on the clock of [`Context::now_ms`].
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         match self {
             Machine::Group(groups) => groups.next_deadline(),
@@ -531,7 +534,7 @@ mod tests {
 
     #[test]
     fn keys_go_to_the_partitions_that_java_puts_them() {
-        // "polygenelubricants" hashes to the number that has no absolute value.
+        // "polygenelubricants" hashes to `i32::MIN`.
         for (key, partition) in [("", 0), ("a", 47), ("abc", 4), ("hello", 22), ("polygenelubricants", 0)] {
             assert_eq!(partition_of(key, 50), partition, "{key}");
         }

@@ -1,7 +1,7 @@
-//! Committed offsets: kept by group, topic and partition, some of them in transactions that are still open.
+//! The store of committed offsets by group, topic and partition, including those pending in open transactions.
 //!
-//! Invariant: what is kept is what the records of the log say, in their order; an offset of a transaction
-//! counts when the marker has said so. Who may commit is for the group to decide.
+//! Invariant: the store equals the result of replaying the log in order, and a transactional offset takes effect only
+//! with its commit marker. The groups decide whether a commit is allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,26 +13,26 @@ use crate::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommit
 use crate::protocol::value::{decode_key, decode_value, encode_key, encode_value};
 use crate::protocol::{DecodeError, RecordData, Uuid};
 
-/// The value's version without tagged fields, which older brokers read too.
+/// The `OffsetCommitValue` version to write. It has no tagged fields, so older brokers can read it.
 const VALUE_VERSION: i16 = 3;
-/// The one version that holds a time of expiry.
+/// The only `OffsetCommitValue` version that has an expiration timestamp.
 const EXPIRING_VALUE_VERSION: i16 = 1;
 
 /// A committed offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommittedOffset {
-    /// The topic that had the name when it was committed; `None` if that was before the last load, for the record has no room
-    /// for it in the version that all readers know.
+    /// The topic's id at commit time. `None` for an offset loaded from the log, because the record version in use has
+    /// no topic id.
     pub topic_id: Option<Uuid>,
-    /// The next record to read.
+    /// The offset of the next record to consume.
     pub offset: i64,
-    /// The leader epoch of the last record that was read; −1 if the client did not say.
+    /// The leader epoch of the last consumed record, or −1 if the client sent none.
     pub leader_epoch: i32,
-    /// What the client wants kept with it.
+    /// Opaque metadata supplied by the client.
     pub metadata: String,
-    /// When it was committed, in ms since 1970.
+    /// The commit time, in milliseconds since the Unix epoch.
     pub commit_timestamp: i64,
-    /// When it expires, in ms since 1970, if an old client said so.
+    /// The expiration time in milliseconds since the Unix epoch, if an old client requested a retention time.
     pub expire_timestamp: Option<i64>,
 }
 
@@ -47,20 +47,20 @@ impl CommittedOffset {
             ..Default::default()
         };
         let version = if self.expire_timestamp.is_some() { EXPIRING_VALUE_VERSION } else { VALUE_VERSION };
-        let value = encode_value(&value, version).expect("an offset's strings came in a request");
+        let value = encode_value(&value, version).expect("offset metadata came from a request, so it fits in a record");
         Record { key: key(group, topic, partition), value: Some(value) }
     }
 
-    /// About what its record takes, in bytes.
+    /// Returns the estimated size of the offset's record, in bytes.
     fn size_bytes(&self, group: &str, topic: &str) -> u64 {
         (group.len() + topic.len() + self.metadata.len()) as u64 + RECORD_BYTES
     }
 }
 
-/// About what an offset's record takes besides its strings, in bytes.
+/// Estimated size of an offset record in bytes, excluding its strings.
 const RECORD_BYTES: u64 = 62;
 
-/// An offset and its place among all records.
+/// A committed offset, with a sequence number that reflects the order of records in the log.
 #[derive(Debug, Clone)]
 struct Kept {
     committed: CommittedOffset,
@@ -68,7 +68,7 @@ struct Kept {
 }
 
 impl Kept {
-    /// About what it takes in memory as long as its transaction is open, in bytes.
+    /// Returns the offset's estimated memory use while its transaction is open, in bytes.
     fn pending_bytes(&self, group: &str, topic: &str) -> u64 {
         2 * self.committed.size_bytes(group, topic) + GROUP_TOPIC_BYTES as u64
     }
@@ -77,14 +77,14 @@ impl Kept {
 type Partitions = BTreeMap<i32, Kept>;
 type ByTopic = BTreeMap<String, Partitions>;
 
-/// What a partition of a group has.
+/// The result of looking up a group's offset for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fetched<'a> {
-    /// This offset.
+    /// The committed offset.
     Committed(&'a CommittedOffset),
-    /// None.
+    /// No offset is committed.
     Nothing,
-    /// A transaction that is still open has one (UNSTABLE_OFFSET_COMMIT).
+    /// An open transaction has a pending offset for the partition (UNSTABLE_OFFSET_COMMIT).
     Unstable,
 }
 
@@ -92,45 +92,47 @@ pub(crate) enum Fetched<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     groups: BTreeMap<String, ByTopic>,
-    /// The groups that have committed offsets of a topic.
+    /// For each topic, the groups that have committed offsets for it.
     by_topic: BTreeMap<String, BTreeSet<String>>,
     /// Offsets of open transactions, by producer id and group.
     pending: BTreeMap<i64, BTreeMap<String, ByTopic>>,
-    /// The producers that have such, by group.
+    /// For each group, the ids of the producers with pending transactional offsets.
     open: BTreeMap<String, BTreeSet<i64>>,
     sequence: u64,
-    /// About what the records of the committed offsets take, in bytes.
+    /// Estimated total record size of the committed offsets, in bytes.
     bytes: u64,
-    /// About what those of offsets of open transactions take, in bytes.
+    /// Estimated memory use of the pending transactional offsets, in bytes.
     pending_bytes: u64,
-    /// Pairs of a group and a topic of which it has committed offsets.
+    /// The number of (group, topic) pairs that have committed offsets.
     pairs: usize,
     pass: Option<Pass>,
 }
 
-/// A pass that writes the committed offsets anew (see [`super::passes`]).
+/// The progress of a snapshot through the committed offsets (see [`super::snapshots`]).
 ///
-/// One of which an open transaction has another waits for the transaction's end: after the transaction's own record it
-/// would count as the later one, whatever the end. One that a transaction has brought whose record stands before the
-/// pass is written when the transaction has ended. So the pass is whole when neither an offset nor an open
-/// transaction's is left from before it.
+/// An offset with a pending transactional update is deferred until the transaction ends. Rewriting it earlier would
+/// place it after the transaction's record, where it would win even if the transaction commits. A transactional offset
+/// whose record precedes the snapshot is rewritten once its transaction commits. The snapshot is complete when no
+/// committed or pending offset depends on a record from before its start.
 #[derive(Debug)]
 struct Pass {
-    /// The sequence of the last offset before the pass: what is later has its record after the pass's beginning.
+    /// The last sequence number before the snapshot started. Later offsets need no rewrite.
     before: u64,
-    /// All up to here are looked at.
+    /// The last key scanned.
     place: Option<Place>,
-    /// Whether all of them are.
+    /// Whether the scan has reached the last offset.
     is_through: bool,
-    /// Those that have been passed over since a transaction had others, and those that a transaction has brought.
+    /// Offsets to write after the scan: those skipped because of an open transaction, and those committed by a
+    /// transaction that predates the snapshot.
     left: BTreeSet<Place>,
 }
 
-/// A group, a topic and a partition.
+/// The key of a committed offset: group id, topic name and partition.
 type Place = (String, String, i32);
 
 impl Offsets {
-    /// Commits an offset; within a transaction if there is a producer.
+    /// Stores an offset and adds its record to `step`. With a `producer`, the offset is pending until the transaction
+    /// ends.
     pub(crate) fn commit(
         &mut self,
         group: &str,
@@ -177,18 +179,19 @@ impl Offsets {
         self.bytes -= before.map_or(0, |before| before.committed.size_bytes(group, topic));
     }
 
-    /// About what the records of all committed offsets take, in bytes.
+    /// Returns the estimated total record size of the committed offsets, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// About what all offsets take in memory, in bytes.
+    /// Returns the estimated memory use of all offsets, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         (2 * self.bytes + self.pending_bytes) as usize + GROUP_TOPIC_BYTES * self.pairs
     }
 
-    /// By how much that grows, at most, if an offset with so much metadata is committed. One that is known takes no more, nor
-    /// within a transaction, which has it twice for a while: of open transactions there may be as many as are committed.
+    /// Returns the memory to charge, in bytes, for committing an offset with `metadata` bytes of metadata. Overwriting
+    /// an offset is charged only for longer metadata. This also applies in a transaction, which temporarily keeps a
+    /// second copy, as long as pending offsets use no more memory than committed ones.
     pub(crate) fn growth(
         &self,
         group: &str,
@@ -206,7 +209,8 @@ impl Offsets {
         }
     }
 
-    /// What a partition has; with `stable`, what it will keep.
+    /// Looks up a partition's committed offset. With `stable`, returns `Unstable` if an open transaction may still
+    /// change it.
     pub(crate) fn fetch(&self, group: &str, topic: &str, partition: i32, stable: bool) -> Fetched<'_> {
         if stable && self.is_pending(group, topic, partition) {
             return Fetched::Unstable;
@@ -215,7 +219,7 @@ impl Offsets {
         kept.map_or(Fetched::Nothing, |kept| Fetched::Committed(&kept.committed))
     }
 
-    /// Every topic and partition of the group that has an offset.
+    /// Returns the topics and partitions for which the group has committed offsets.
     pub(crate) fn partitions(&self, group: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = i32>)> {
         let topics = self.groups.get(group).into_iter().flatten();
         topics.map(|(topic, partitions)| (topic.as_str(), partitions.keys().copied()))
@@ -225,12 +229,12 @@ impl Offsets {
         is_pending(&self.open, &self.pending, group, topic, partition)
     }
 
-    /// Whether the group has offsets, or a transaction that may bring some.
+    /// Returns true if the group has committed offsets or is part of an open transaction.
     pub(crate) fn has_any(&self, group: &str) -> bool {
         self.groups.contains_key(group) || self.open.contains_key(group)
     }
 
-    /// Removes an offset, also one of an open transaction.
+    /// Deletes a partition's committed and pending offsets, and writes a tombstone if there were any.
     pub(crate) fn remove(&mut self, group: &str, topic: &str, partition: i32, step: &mut Step) {
         if self.forget(group, topic, partition) {
             step.records.push(Record { key: key(group, topic, partition), value: None });
@@ -248,13 +252,13 @@ impl Offsets {
         doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
-    /// Every topic of which there are offsets, also in open transactions.
+    /// Returns all topics that have committed or pending offsets.
     pub(crate) fn topics(&self) -> BTreeSet<String> {
         let pending = self.pending.values().flat_map(BTreeMap::values).flat_map(BTreeMap::keys);
         self.by_topic.keys().chain(pending).cloned().collect()
     }
 
-    /// Removes the offsets of a topic's name that are of a topic which `is_gone`.
+    /// Deletes the offsets stored under the name `topic` whose topic id satisfies `is_removed`.
     pub(crate) fn remove_topic(&mut self, topic: &str, is_gone: impl Fn(Option<Uuid>) -> bool, step: &mut Step) {
         let mut doomed = BTreeSet::new();
         let mut doom_gone = |group: &String, topics: &ByTopic| {
@@ -270,8 +274,8 @@ impl Offsets {
         doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
-    /// Removes offsets that are too old, by `is_expired` of group, topic and offset. Those of which an open
-    /// transaction has another stay.
+    /// Deletes the offsets for which `is_expired(group, topic, offset)` is true, except those with a pending
+    /// transactional update.
     pub(crate) fn expire(&mut self, is_expired: impl Fn(&str, &str, &CommittedOffset) -> bool, step: &mut Step) {
         let mut doomed = Vec::new();
         for (group, topics) in &self.groups {
@@ -286,12 +290,12 @@ impl Offsets {
         doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
-    /// Whether there was such an offset.
+    /// Removes a partition's committed and pending offsets from memory. Returns true if there were any.
     fn forget(&mut self, group: &str, topic: &str, partition: i32) -> bool {
         let taken = take(&mut self.groups, group, topic, partition);
         self.bytes -= taken.as_ref().map_or(0, |taken| taken.committed.size_bytes(group, topic));
         if taken.is_some() && self.groups.get(group).is_none_or(|topics| !topics.contains_key(topic)) {
-            let groups = self.by_topic.get_mut(topic).expect("it is known who has offsets of a topic");
+            let groups = self.by_topic.get_mut(topic).expect("every topic with offsets is in the by_topic index");
             groups.remove(group);
             if groups.is_empty() {
                 self.by_topic.remove(topic);
@@ -308,7 +312,7 @@ impl Offsets {
         found
     }
 
-    /// The producer's transaction has ended: its offsets count, or never were.
+    /// Applies the producer's pending offsets on commit, or discards them on abort.
     pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
         let Some(groups) = self.pending.remove(&producer_id) else { return };
         self.open.retain(|_, producers| {
@@ -327,7 +331,7 @@ impl Offsets {
         }
     }
 
-    /// An offset that was committed outside of the transaction, but later, stays.
+    /// Applies an offset of a committed transaction, unless a later commit has superseded it.
     fn settle(&mut self, group: &str, topic: &str, partition: i32, kept: Kept) {
         let present = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
         if present.is_some_and(|present| present.sequence > kept.sequence) {
@@ -339,14 +343,14 @@ impl Offsets {
         self.keep(group, topic, partition, kept);
     }
 
-    /// Begins to write all committed offsets anew.
+    /// Starts a snapshot of the committed offsets.
     pub(super) fn begin_pass(&mut self) {
         self.pass = Some(Pass { before: self.sequence, place: None, is_through: false, left: BTreeSet::new() });
     }
 
-    /// Writes some of those that stand before the pass.
+    /// Rewrites the next chunk of offsets whose records predate the snapshot.
     pub(super) fn write_anew(&mut self, piece: &mut Piece, step: &mut Step) -> Progress {
-        let mut pass = self.pass.take().expect("a pass has begun");
+        let mut pass = self.pass.take().expect("a snapshot is in progress");
         if !pass.is_through {
             self.go_through(&mut pass, piece, step);
         }
@@ -424,10 +428,10 @@ impl Offsets {
         topics.flat_map(BTreeMap::values).any(|kept| kept.sequence <= pass.before)
     }
 
-    /// Takes a record of the log; gives the group if it now has an offset there.
+    /// Applies an offset record from the log. Returns the group id, or `None` for a tombstone.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the record is malformed.
     pub(crate) fn replay(
         &mut self,
         record_type: i16,
@@ -462,17 +466,17 @@ impl Offsets {
 
 fn key(group: &str, topic: &str, partition: i32) -> bytes::Bytes {
     let key = OffsetCommitKey { group: group.into(), topic: topic.into(), partition };
-    encode_key(&key).expect("an offset's names came in a request")
+    encode_key(&key).expect("group and topic names came from a request, so they fit in a record key")
 }
 
-/// Puts the group's partitions of these topics among the doomed ones.
+/// Adds the keys of the group's offsets in `topics` to `to_delete`.
 fn doom<'o>(doomed: &mut BTreeSet<Place>, group: &str, topics: impl IntoIterator<Item = (&'o String, &'o Partitions)>) {
     for (topic, partitions) in topics {
         doomed.extend(partitions.keys().map(|partition| (group.to_owned(), topic.clone(), *partition)));
     }
 }
 
-/// Whether an open transaction has an offset for it.
+/// Returns true if an open transaction has a pending offset for the partition.
 fn is_pending(
     open: &BTreeMap<String, BTreeSet<i64>>,
     pending: &BTreeMap<i64, BTreeMap<String, ByTopic>>,
@@ -486,15 +490,15 @@ fn is_pending(
         .any(|partitions| partitions.contains_key(&partition))
 }
 
-/// The entry, made if absent, with a copy of the name only then.
+/// Returns the entry for `name`, inserting a default if needed. Allocates the key only on insertion.
 fn entry<'m, V: Default>(map: &'m mut BTreeMap<String, V>, name: &str) -> &'m mut V {
     if !map.contains_key(name) {
         map.insert(name.to_owned(), V::default());
     }
-    map.get_mut(name).expect("it is there now")
+    map.get_mut(name).expect("the entry exists after insertion")
 }
 
-/// Takes an offset out, and what it leaves empty.
+/// Removes and returns an offset, dropping any maps that become empty.
 fn take(groups: &mut BTreeMap<String, ByTopic>, group: &str, topic: &str, partition: i32) -> Option<Kept> {
     let topics = groups.get_mut(group)?;
     let partitions = topics.get_mut(topic)?;
@@ -528,7 +532,7 @@ mod tests {
     fn replayed(records: &[(Option<Producer>, Record)]) -> Offsets {
         let mut offsets = Offsets::default();
         for (producer, record) in records {
-            offsets.replay(1, *producer, &record.key, record.value.as_deref()).expect("own records are read");
+            offsets.replay(1, *producer, &record.key, record.value.as_deref()).expect("the offset store can replay its own records");
         }
         offsets
     }
@@ -573,14 +577,14 @@ mod tests {
         log.extend(step.records.drain(..).map(|record| (Some(producer), record)));
         offsets.remove("g", "t", 0, &mut step);
         offsets.remove("g", "absent", 0, &mut step);
-        assert_eq!(step.records.len(), 1, "what is not there needs no tombstone");
+        assert_eq!(step.records.len(), 1, "removing an absent offset writes no tombstone");
         log.extend(step.records.drain(..).map(|record| (None, record)));
         let mut again = replayed(&log);
         for offsets in [&mut offsets, &mut again] {
             offsets.transaction_ended(7, true);
             assert!(matches!(offsets.fetch("g", "u", 3, true), Fetched::Committed(_)));
             assert_eq!(offsets.fetch("g", "t", 0, true), Fetched::Nothing);
-            let Fetched::Committed(kept) = offsets.fetch("h", "t", 0, false) else { panic!("it is there") };
+            let Fetched::Committed(kept) = offsets.fetch("h", "t", 0, false) else { panic!("expected a committed offset") };
             assert_eq!((kept.offset, kept.expire_timestamp), (1, Some(8)));
         }
     }
@@ -613,9 +617,9 @@ mod tests {
         assert_eq!(offsets.topics(), ["t", "u"].map(str::to_owned).into());
         let mut step = Step::default();
         offsets.remove_topic("t", |of| of != Some(TOPIC_ID), &mut step);
-        assert!(step.records.is_empty(), "they are of another topic");
+        assert!(step.records.is_empty(), "offsets with a different topic id are kept");
         offsets.remove_topic("t", |of| of == Some(TOPIC_ID), &mut step);
-        assert_eq!(step.records.len(), 6, "one for each partition of a group");
+        assert_eq!(step.records.len(), 6, "one tombstone per group and partition");
         assert_eq!(offsets.topics(), ["u".to_owned()].into());
         offsets.remove_topic("t", |_| true, &mut step);
         assert_eq!(step.records.len(), 6);

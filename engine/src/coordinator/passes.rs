@@ -1,58 +1,62 @@
-//! When a coordinator writes its whole state anew, so that a load reads little.
+//! Schedules coordinator snapshots, which limit how much log must be replayed on load.
 //!
-//! The state of groups and of transactions is the last record of each key. A pass writes those that stand before its
-//! beginning once more, piece by piece, with decisions between the pieces: whatever changes a key meanwhile has its own
-//! record after the beginning anyway. When all of it is durable no load needs what lies before the pass. Invariants:
-//! a record that a pass writes says what the state says at that moment, so that a pass that a crash cuts off changes
-//! nothing; and a pass begins only if the log has grown by at least twice of what it will write. What the state is it
-//! does not know.
+//! The state of the group and transaction coordinators is the latest record of each key. A snapshot appends again every
+//! such record that predates the snapshot. It does so in chunks, with requests handled in between; a key changed
+//! meanwhile already has a newer record. Once the whole snapshot is durable, the log before its start can be deleted.
+//! The coordinators supply the records.
+//!
+//! Invariants:
+//! - Each snapshot record matches the state at the time it is written, so a snapshot interrupted by a crash is
+//!   harmless.
+//! - A snapshot starts only after the log has grown by at least twice the snapshot's size.
 
 use super::{Record, Step};
 use crate::limits::{COORDINATOR_PIECE_BYTES, COORDINATOR_PIECE_LOOKS};
 
-/// How long a pass that has more to write leaves to others, in milliseconds.
+/// Pause between snapshot chunks, in milliseconds, which lets requests run.
 const PIECE_PAUSE_MS: u64 = 1;
-/// How long a pass pauses that waits for transactions to end, in milliseconds.
+/// Retry interval of a snapshot that is waiting for open transactions, in milliseconds.
 const WAIT_MS: u64 = 1_000;
-/// Pieces that a pass with little to write still has, so that small ones take the way of large ones.
+/// A chunk holds at most the snapshot threshold divided by this, so that small snapshots use the same multi-chunk path
+/// as large ones.
 const LEAST_PIECES: u64 = 4;
 
-/// The passes over one log.
+/// Decides when to snapshot one coordinator log, and tracks the snapshot in progress.
 #[derive(Debug)]
 pub(super) struct Passes {
-    /// Growth of the log below which no pass begins, in bytes.
+    /// Minimum log growth before a snapshot starts, in bytes.
     after_bytes: u64,
-    /// One past the log's last record.
+    /// The log end offset.
     end: i64,
-    /// Bytes of the records since the last pass began.
+    /// Bytes of records appended since the last completed snapshot started.
     bytes: u64,
-    /// With so many of them the state's size is looked at.
+    /// The value of `bytes` at which to check again whether a snapshot is worthwhile.
     look_at_bytes: u64,
-    /// When there is something to do, on the clock of deadlines, in milliseconds.
+    /// Monotonic time in milliseconds at which snapshot work is next due.
     due_at: Option<u64>,
     running: Option<Running>,
 }
 
 #[derive(Debug)]
 struct Running {
-    /// The first offset that a load needs when the pass is durable.
+    /// The first offset needed for replay once the snapshot is durable.
     first_needed: i64,
-    /// Bytes of the records before it.
+    /// Bytes of records in the log before the snapshot started.
     bytes_before: u64,
 }
 
-/// How far a pass has come.
+/// The status of a snapshot after a chunk was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// There is more to write.
+    /// More chunks remain.
     More,
-    /// What is left is in open transactions.
+    /// The remaining state is blocked by open transactions.
     Waits,
-    /// All of the state is written.
+    /// The whole state has been written.
     Whole,
 }
 
-/// What a pass may do at one go.
+/// The budget of one snapshot chunk: bytes to write and entries to visit.
 #[derive(Debug)]
 pub(super) struct Piece {
     bytes_left: u64,
@@ -64,7 +68,7 @@ impl Piece {
         self.bytes_left == 0 || self.looks_left == 0
     }
 
-    /// A part of the state was looked at.
+    /// Counts one visited entry against the budget.
     pub(super) fn look(&mut self) {
         self.looks_left = self.looks_left.saturating_sub(1);
     }
@@ -76,13 +80,14 @@ impl Piece {
 }
 
 impl Passes {
-    /// Over an empty log. A pass begins when the log has grown by `after_bytes`, or by more if the state is large.
+    /// Creates a scheduler for an empty log. A snapshot starts after the log has grown by `after_bytes` or by twice the
+    /// state size, whichever is larger.
     pub(super) fn new(after_bytes: u64) -> Passes {
         let after_bytes = after_bytes.max(1);
         Passes { after_bytes, end: 0, bytes: 0, look_at_bytes: after_bytes, due_at: None, running: None }
     }
 
-    /// A record of that size stands at the offset.
+    /// Counts a record of `size_bytes` that was appended or replayed at `offset`.
     pub(super) fn note(&mut self, offset: i64, size_bytes: usize) {
         self.end = offset + 1;
         self.bytes += size_bytes as u64;
@@ -91,7 +96,7 @@ impl Passes {
         }
     }
 
-    /// When there is something to do.
+    /// Returns when snapshot work is next due.
     pub(super) fn next_deadline(&self) -> Option<u64> {
         self.due_at
     }
@@ -104,9 +109,9 @@ impl Passes {
         self.running.is_some()
     }
 
-    /// Begins a pass over a state that takes so many bytes, if the log has grown enough for it.
+    /// Starts a snapshot of `state_bytes` of state if the log has grown enough. Returns true if it started.
     pub(super) fn begin(&mut self, state_bytes: u64) -> bool {
-        assert!(self.running.is_none(), "there is one pass at a time");
+        assert!(self.running.is_none(), "only one snapshot runs at a time");
         let enough = self.after_bytes.max(state_bytes.saturating_mul(2));
         if self.bytes < enough {
             (self.look_at_bytes, self.due_at) = (enough, None);
@@ -116,15 +121,16 @@ impl Passes {
         true
     }
 
-    /// The size of the next piece.
+    /// Returns the budget for the next chunk.
     pub(super) fn piece(&self) -> Piece {
         let bytes_left = (self.after_bytes / LEAST_PIECES).clamp(1, COORDINATOR_PIECE_BYTES as u64);
         Piece { bytes_left, looks_left: COORDINATOR_PIECE_LOOKS }
     }
 
-    /// The step holds another piece.
+    /// Schedules the next chunk or, if the snapshot is complete, sets the offset in `step` before which the log can be
+    /// deleted.
     pub(super) fn go_on(&mut self, now_ms: u64, progress: Progress, step: &mut Step) {
-        let running = self.running.as_ref().expect("a pass has begun");
+        let running = self.running.as_ref().expect("a snapshot is in progress");
         if planted!(PruneBeforeSnapshotIsWhole) {
             step.first_needed = Some(running.first_needed);
         }
@@ -133,7 +139,7 @@ impl Passes {
             Progress::Waits => WAIT_MS,
             Progress::Whole => {
                 step.first_needed = Some(running.first_needed);
-                assert!(running.bytes_before <= self.bytes, "what a pass found is still counted");
+                assert!(running.bytes_before <= self.bytes, "the log size includes the bytes before the snapshot");
                 self.bytes -= running.bytes_before;
                 (self.look_at_bytes, self.due_at, self.running) = (self.after_bytes, None, None);
                 return;

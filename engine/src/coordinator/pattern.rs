@@ -1,16 +1,18 @@
-//! Patterns in the dialect of Kafka's clients, which is RE2/J's: one translation for every API that takes one.
+//! Regular expressions in the RE2/J dialect that Kafka uses, for every API that accepts a pattern.
 //!
-//! A pattern is read as RE2/J 1.8 reads it, and written anew for the `regex-automata` crate without its flags: each
-//! piece of the translation means the same wherever it stands. What RE2/J refuses is refused, and what it takes
-//! is taken, unless the compiled pattern needs more than [`PATTERN_BYTES`], its classes take too long to be built, or groups are
-//! nested too deeply.
-//! Invariant: names match as a whole or not at all. `pattern/re2j.txt` holds what RE2/J says of some hundred patterns.
+//! A pattern is parsed as RE2/J 1.8 parses it and translated for the `regex-automata` crate. Flags are resolved during
+//! translation, so each translated element means the same in any context. The same patterns are valid as in RE2/J,
+//! except that a pattern is also rejected if it compiles to more than [`PATTERN_BYTES`], has character classes that are
+//! too expensive to build, or is nested too deeply.
+//!
+//! Invariant: a pattern must match the whole name. The tests compare against RE2/J's recorded results for several
+//! hundred patterns.
 
 use regex_automata::meta::Regex;
 
 use crate::limits::PATTERN_BYTES;
 
-/// A compiled pattern.
+/// A compiled regular expression in the RE2/J dialect.
 #[derive(Debug)]
 pub struct Pattern(Regex);
 
@@ -18,14 +20,14 @@ impl Pattern {
     /// Compiles a pattern.
     ///
     /// # Errors
-    /// Why it is not valid, in RE2/J's words where it would refuse it as well.
+    /// Returns the reason why the pattern is invalid, using RE2/J's message if RE2/J rejects it too.
     pub fn compile(pattern: &str) -> Result<Pattern, String> {
         let translated = Translator::new(pattern).translate()?;
         let config = Regex::config().nfa_size_limit(Some(PATTERN_BYTES));
         let built = Regex::builder().configure(config).build(&translated);
         built.map(Pattern).map_err(|error| match error.size_limit() {
-            Some(limit) => format!("it takes more than {limit} bytes"),
-            None => "it is nested too deeply".to_owned(),
+            Some(limit) => format!("the compiled pattern exceeds {limit} bytes"),
+            None => "the pattern is nested too deeply".to_owned(),
         })
     }
 
@@ -45,25 +47,26 @@ const MISSING_ARGUMENT: &str = "missing argument to repetition operator";
 const NESTED_REPETITION: &str = "invalid nested repetition operator";
 const INVALID_COUNT: &str = "invalid repeat count";
 
-/// The greatest count of a repetition.
+/// The largest count allowed in a `{n,m}` repetition.
 const MOST_REPEATED: u32 = 1000;
 
-/// Bytes of the longest count that can be valid, and some more.
+/// How far to search for the closing brace of a repetition count. Longer than any valid count.
 const LONGEST_COUNT: usize = 24;
 
-/// Bytes of the longest name of a class, with its brackets.
+/// Maximum length of a POSIX class name, including its brackets.
 const LONGEST_CLASS: usize = 12;
 
-/// What the classes of a pattern may cost together, in about 100 µs. The library builds them before its own bound has a say.
+/// Limit on the total cost of building a pattern's character classes, in units of about 100 µs. The regex library
+/// builds them before it checks its own size limit.
 const MOST_COST: usize = 512;
 
-/// That of a class of Unicode.
+/// The cost of building one Unicode class.
 const COST_OF_TABLE: usize = 1;
 
-/// That of ignoring case in a class that may hold most characters: each of them is looked at.
+/// The cost of case-folding a wide character class, which visits every character in it.
 const COST_OF_FOLDING: usize = 50;
 
-/// A range of more characters counts as such a class.
+/// A range of more characters than this makes a class wide, and so expensive to case-fold.
 const NARROW_RANGE: u32 = 256;
 
 type Parsed<T> = Result<T, &'static str>;
@@ -75,27 +78,27 @@ struct Flags {
     dot_is_newline: bool,
 }
 
-/// A count in braces; without a greatest one there is no end.
+/// A `{min,max}` repetition count. `max` is `None` if unlimited.
 struct Count {
     least: u32,
     most: Option<u32>,
 }
 
 struct Translator<'p> {
-    /// What has not been read yet.
+    /// The unparsed remainder of the pattern.
     rest: &'p str,
-    /// How much of it is left where the last `:]` begins; `usize::MAX` if there is none.
+    /// The distance from the last `:]` to the end of the pattern, or `usize::MAX` if there is none.
     last_class_end: usize,
     translated: String,
     flags: Flags,
-    /// The flags before each group that is open.
+    /// For each open group, the flags to restore when it closes.
     open: Vec<Flags>,
     names: Vec<&'p str>,
-    /// Whether there is something that a repetition could repeat.
+    /// Whether the previous element can be the operand of a repetition.
     is_repeatable: bool,
-    /// Whether a repetition was read last.
+    /// Whether the previous element was a repetition operator.
     is_repeated: bool,
-    /// See [`MOST_COST`].
+    /// The cost of the character classes so far, limited by [`MAX_CLASS_COST`].
     cost: usize,
 }
 
@@ -123,13 +126,13 @@ impl<'p> Translator<'p> {
             return Err(MISSING_PAREN);
         }
         if self.cost > MOST_COST {
-            return Err("it has too many large classes");
+            return Err("the pattern has too many large character classes");
         }
         self.translated.push_str(")\\z");
         Ok(self.translated)
     }
 
-    /// Translates what begins with `next`; whether it is a repetition.
+    /// Translates the element that starts with `next`. Returns true if it is a repetition operator.
     fn piece(&mut self, next: char) -> Parsed<bool> {
         match next {
             '*' | '+' | '?' => {
@@ -143,7 +146,7 @@ impl<'p> Translator<'p> {
                     Some(Count { least, most: Some(most) }) => self.repeat(&format!("{{{least},{most}}}"))?,
                     None => self.next_literal(),
                 }
-                // As in RE2/J also if the brace stands for itself.
+                // As in RE2/J, even a literal brace counts as a repetition.
                 return Ok(true);
             }
             '(' if self.rest.starts_with("(?") => self.perl_group()?,
@@ -187,7 +190,7 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// Replaces `bytes` of the pattern by something that may be repeated.
+    /// Consumes `bytes` of the pattern and emits `translated` as a repeatable atom.
     fn atom(&mut self, bytes: usize, translated: &str) {
         self.skip(bytes);
         self.translated.push_str(translated);
@@ -195,7 +198,7 @@ impl<'p> Translator<'p> {
     }
 
     fn next_literal(&mut self) {
-        let next = self.pop().expect("a character is next");
+        let next = self.pop().expect("the pattern has another character");
         self.literal(next);
     }
 
@@ -209,7 +212,7 @@ impl<'p> Translator<'p> {
     }
 
     fn repeat(&mut self, operator: &str) -> Parsed<()> {
-        // Whether few or many are tried first is all the same to whole matches.
+        // Greediness makes no difference to a full match.
         self.eat("?");
         if self.is_repeated {
             return Err(NESTED_REPETITION);
@@ -221,7 +224,7 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// The count in braces that is next; `None` if there is none and the brace stands for itself.
+    /// Parses a `{n,m}` count. Returns `None` if the brace is a literal.
     fn count(&mut self) -> Parsed<Option<Count>> {
         let Some(end) = self.rest.bytes().take(LONGEST_COUNT).position(|byte| byte == b'}') else { return Ok(None) };
         let inside = &self.rest[1..end];
@@ -255,7 +258,7 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// A group with a name, a group with flags, or flags alone.
+    /// Parses a construct that starts with `(?`: a named group, a group with flags, or a flag change.
     fn perl_group(&mut self) -> Parsed<()> {
         if self.eat("(?P<") || self.eat("(?<") {
             let (name, rest) = self.rest.split_once('>').ok_or(INVALID_NAME)?;
@@ -278,7 +281,7 @@ impl<'p> Translator<'p> {
                 'i' => flags.ignores_case = is_set,
                 'm' => flags.is_multiline = is_set,
                 's' => flags.dot_is_newline = is_set,
-                // Greed is all the same to whole matches.
+                // Greediness makes no difference to a full match.
                 'U' => {}
                 '-' if is_set => is_set = false,
                 ':' | ')' if last != Some('-') => {
@@ -294,7 +297,7 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// A backslash and what follows it, outside of brackets.
+    /// Translates an escape sequence outside a character class.
     fn escaped(&mut self) -> Parsed<()> {
         match self.rest[1..].chars().next() {
             Some('A') => self.atom(2, "\\A"),
@@ -320,7 +323,7 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// A class, from its inside in the translation's dialect.
+    /// Emits a character class whose contents, `inside`, are already translated.
     fn bracketed(&mut self, sign: &str, inside: &str) {
         if inside.contains(ANY) || inside.contains("\\p") {
             self.charge_folding();
@@ -335,7 +338,7 @@ impl<'p> Translator<'p> {
         self.cost += if self.flags.ignores_case { COST_OF_FOLDING } else { 0 };
     }
 
-    /// A class in brackets.
+    /// Translates a bracketed character class.
     fn class(&mut self) -> Parsed<()> {
         self.skip(1);
         let is_negated = self.eat("^");
@@ -368,7 +371,7 @@ impl<'p> Translator<'p> {
         }
         self.skip(1);
         match (inside.is_empty(), is_negated) {
-            // Nothing but halves of surrogate pairs, which no name holds.
+            // The class had only surrogate code points, which cannot occur in a name.
             (true, false) => self.bracketed("^", ANY),
             (true, true) => self.bracketed("", ANY),
             (false, false) => self.bracketed("", &inside),
@@ -377,7 +380,7 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// A class such as `[:alpha:]`, inside of brackets.
+    /// Parses a POSIX class such as `[:alpha:]` inside a character class.
     fn named_class(&mut self) -> Parsed<Option<&'p str>> {
         if !self.rest.starts_with("[:") || self.rest.len() < self.last_class_end {
             return Ok(None);
@@ -400,7 +403,7 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// An escape that stands for a class, as it is written inside of brackets.
+    /// Parses a class escape such as `\d` or `\p`, and returns its translation for use inside brackets.
     fn class_escape(&mut self) -> Parsed<Option<String>> {
         let mut behind = self.rest.chars().skip(1);
         let kind = behind.next().filter(|_| self.rest.starts_with('\\'));
@@ -424,7 +427,7 @@ impl<'p> Translator<'p> {
         Ok(Some(class))
     }
 
-    /// The rest of `\p`, with one letter or a name in braces.
+    /// Parses the argument of `\p`: one letter, or a name in braces.
     fn unicode_class(&mut self, is_negated: bool) -> Parsed<String> {
         let name = match self.eat("{") {
             true => {
@@ -446,7 +449,7 @@ impl<'p> Translator<'p> {
         self.cost += COST_OF_TABLE;
         let class = match name {
             "Any" => ANY.to_owned(),
-            // No name holds half of a surrogate pair.
+            // Surrogate code points cannot occur in a name.
             "Cs" => format!("[^{ANY}]"),
             "C" => "\\p{Cc}\\p{Cf}\\p{Co}".to_owned(),
             _ if CATEGORIES.contains(&name) => format!("\\p{{gc={name}}}"),
@@ -456,15 +459,15 @@ impl<'p> Translator<'p> {
         Ok(if is_negated { format!("[^{class}]") } else { class })
     }
 
-    /// The code of an escaped character.
+    /// Parses an escaped character and returns its code point.
     fn escape(&mut self) -> Parsed<u32> {
         self.skip(1);
         let escaped = self.pop().ok_or("trailing backslash at end of expression")?;
         match escaped {
-            // A digit alone would be a reference to a group.
+            // A single digit would be a backreference.
             '1'..='7' if !self.rest.starts_with(|next: char| next.is_digit(8)) => Err(INVALID_ESCAPE),
             '0'..='7' => {
-                let mut code = escaped.to_digit(8).expect("an octal digit");
+                let mut code = escaped.to_digit(8).expect("the matched character is an octal digit");
                 for _ in 0..2 {
                     let Some(digit) = self.rest.chars().next().and_then(|next| next.to_digit(8)) else { break };
                     self.skip(1);
@@ -498,7 +501,7 @@ impl<'p> Translator<'p> {
     }
 }
 
-/// All characters, as they are written inside of brackets.
+/// The range of all characters, for use inside brackets.
 const ANY: &str = "\\x{0}-\\x{10FFFF}";
 
 const POSIX_CLASSES: &[&str] = &[
@@ -506,13 +509,13 @@ const POSIX_CLASSES: &[&str] = &[
     "xdigit",
 ];
 
-/// The categories that RE2/J knows.
+/// The Unicode general categories that RE2/J supports.
 const CATEGORIES: &[&str] = &[
     "Cc", "Cf", "Co", "L", "Ll", "Lm", "Lo", "Lt", "Lu", "M", "Mc", "Me", "Mn", "N", "Nd", "Nl", "No", "P", "Pc", "Pd",
     "Pe", "Pf", "Pi", "Po", "Ps", "S", "Sc", "Sk", "Sm", "So", "Z", "Zl", "Zp", "Zs",
 ];
 
-/// The scripts that RE2/J knows.
+/// The Unicode scripts that RE2/J supports.
 const SCRIPTS: &[&str] = &[
     "Arabic",
     "Armenian",
@@ -611,7 +614,7 @@ const SCRIPTS: &[&str] = &[
     "Yi",
 ];
 
-/// A number without zeros before it; one that is too long counts as too great.
+/// Parses a decimal number without leading zeros. Saturates on overflow.
 fn number(digits: &str) -> Option<u32> {
     let has_digits = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
     let is_number = has_digits && (digits.len() == 1 || !digits.starts_with('0'));
@@ -622,7 +625,7 @@ fn code_point(code: u32) -> String {
     format!("\\x{{{code:X}}}")
 }
 
-/// Adds a range, without the halves of surrogate pairs, which no name holds.
+/// Appends a range to `class`, leaving out surrogate code points, which cannot occur in a name.
 fn push_range(class: &mut String, low: u32, high: u32) {
     for (low, high) in [(low, high.min(0xD7FF)), (low.max(0xE000), high)] {
         if low <= high {
@@ -635,14 +638,14 @@ fn push_range(class: &mut String, low: u32, high: u32) {
 mod tests {
     use super::*;
 
-    /// Texts and patterns in the table are ASCII; what is not stands as `<U+00E9>`.
+    /// Decodes the `<U+00E9>` notation that the test table uses for non-ASCII characters.
     fn unescaped(text: &str) -> String {
         let mut pieces = text.split("<U+");
-        let mut unescaped = pieces.next().expect("a first piece").to_owned();
+        let mut unescaped = pieces.next().expect("split yields at least one part").to_owned();
         for piece in pieces {
-            let (code, rest) = piece.split_once('>').expect("a code point ends");
-            let code = u32::from_str_radix(code, 16).expect("a code point");
-            unescaped.push(char::from_u32(code).expect("a character"));
+            let (code, rest) = piece.split_once('>').expect("the escape has a closing bracket");
+            let code = u32::from_str_radix(code, 16).expect("the code point is hexadecimal");
+            unescaped.push(char::from_u32(code).expect("the code point is a valid character"));
             unescaped.push_str(rest);
         }
         unescaped
@@ -651,11 +654,11 @@ mod tests {
     #[test]
     fn patterns_mean_what_they_mean_to_re2j() {
         let mut lines = include_str!("pattern/re2j.txt").lines().filter(|line| !line.starts_with("//"));
-        let texts: Vec<_> = lines.next().expect("the texts").split('\t').skip(1).map(unescaped).collect();
+        let texts: Vec<_> = lines.next().expect("the first line lists the test texts").split('\t').skip(1).map(unescaped).collect();
         let mut differing = Vec::new();
         for line in lines {
             let mut fields = line.split('\t').map(unescaped);
-            let (pattern, verdict) = (fields.next().expect("a pattern"), fields.next().expect("a verdict"));
+            let (pattern, verdict) = (fields.next().expect("the line has a pattern"), fields.next().expect("the line has a verdict"));
             let matched: Vec<_> = fields.collect();
             let here = match Pattern::compile(&pattern) {
                 Ok(compiled) => Ok(texts.iter().filter(|text| compiled.is_match(text)).cloned().collect::<Vec<_>>()),
@@ -677,21 +680,21 @@ mod tests {
     fn what_is_long_but_sane_is_taken_and_what_explodes_is_not() {
         let names: Vec<_> = (0..1_150).map(|number| format!("team-{number:04}.orders.events-v1")).collect();
         let long = names.join("|");
-        assert!(long.len() > 30_000, "about as long as the protocol allows");
+        assert!(long.len() > 30_000, "the pattern is close to the protocol's length limit");
         for pattern in [long.clone(), format!("(?i){long}"), format!("({long})\\.(dead-letters|retries)?")] {
             let compiled = Pattern::compile(&pattern).unwrap_or_else(|why| panic!("{why}"));
             assert_eq!(compiled.is_match("team-0999.orders.events-v1"), !pattern.contains("dead"));
             assert!(!compiled.is_match("team-1150.orders.events-v1"));
         }
-        let wide = Pattern::compile("[^.]{1,100}\\..{1,100}\\.\\w{1,200}").expect("counts of any size");
+        let wide = Pattern::compile("[^.]{1,100}\\..{1,100}\\.\\w{1,200}").expect("large repetition counts compile");
         assert!(wide.is_match("a.b.c"));
         for pattern in ["(a{1000}){1000}", "((.{100}){100}){100}", "(\\pL{1000}){100}"] {
-            assert!(Pattern::compile(pattern).is_err(), "{pattern} is as large as it is when it is written out");
+            assert!(Pattern::compile(pattern).is_err(), "{pattern} exceeds the size limit when expanded");
         }
         for class in ["[ -\u{10ffff}]", r"\pL", r"[\Wa]", "[a[:^digit:]]", r"\x{D800}"] {
             assert!(Pattern::compile(&format!("(?i){class}{class}")).is_ok());
             let many = Pattern::compile(&format!("(?i){}", class.repeat(20)));
-            assert_eq!(many.expect_err("it would stall a core"), "it has too many large classes");
+            assert_eq!(many.expect_err("a pattern that would stall a core is rejected"), "the pattern has too many large character classes");
         }
         assert!(Pattern::compile(&r"\pL{0}".repeat(1000)).is_err());
         assert!(Pattern::compile(&"(".repeat(30_000)).is_err());

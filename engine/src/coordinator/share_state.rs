@@ -1,12 +1,14 @@
-//! The share coordinator (KIP-932): what is recorded of share partitions, over one partition of
-//! `__share_group_state`.
+//! The share coordinator (KIP-932): the durable state of share partitions in one partition of `__share_group_state`.
 //!
-//! A share partition's state is a snapshot and the updates after it; an update names only what has changed. After
-//! so many updates comes a snapshot again, and what lies before the last ones is given up ([`upkeep`]), so that a load
-//! reads a bounded number of records for each. State epochs
-//! tell one life of a share partition from the next, leader epochs one leader from the next; what is behind either is
-//! refused. Invariant: batches of a state lie after its start offset, in order, without overlap, and two that touch
-//! differ.
+//! A share partition's state is a snapshot record followed by update records that contain only changes. A new snapshot
+//! is written after a configured number of updates, and the log before the latest snapshots is deleted ([`pruning`]).
+//! Replay therefore reads a limited number of records per share partition.
+//!
+//! The state epoch distinguishes initializations of a share partition, and the leader epoch distinguishes its leaders.
+//! A request with an older epoch of either kind is fenced.
+//!
+//! Invariant: a state's batches are sorted, do not overlap and lie at or after its start offset. Adjacent batches
+//! differ in delivery state or count.
 
 pub(crate) mod state;
 mod states;
@@ -24,17 +26,17 @@ use state::{Batch, ShareState, combine, snapshot_record, tombstone, update_recor
 use states::States;
 use upkeep::Upkeep;
 
-/// Stands for "unchanged" and "unknown" in epochs and offsets.
+/// The epoch or offset value that means "unknown" or "unchanged".
 pub(crate) const UNKNOWN: i32 = -1;
 
-/// A share partition.
+/// Identifies a share partition: a topic partition as consumed by one share group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharePartitionKey {
-    /// The group: a request may name it once for very many partitions.
+    /// The group id. Shared, because one request may list many partitions of a group.
     pub group: Arc<str>,
-    /// The topic.
+    /// The topic id.
     pub topic_id: Uuid,
-    /// The partition.
+    /// The partition index.
     pub partition: i32,
 }
 
@@ -45,12 +47,12 @@ impl From<ShareSnapshotKey<'_>> for SharePartitionKey {
 }
 
 impl SharePartitionKey {
-    /// The key by which its coordinator is found.
+    /// Returns the FindCoordinator key, `group:topic_id:partition`.
     pub(crate) fn coordinator_key(&self) -> String {
         format!("{}:{}:{}", self.group, self.topic_id, self.partition)
     }
 
-    /// Whether a client's key to find a coordinator by is one.
+    /// Returns true if `key` is a well-formed FindCoordinator key for a share partition.
     pub fn is_coordinator_key(key: &str) -> bool {
         let parts: Vec<&str> = key.split(':').collect();
         let [group, topic, partition] = parts[..] else { return false };
@@ -58,100 +60,101 @@ impl SharePartitionKey {
     }
 }
 
-/// What the share coordinator is asked about one share partition.
+/// A request to the share coordinator about one share partition.
 #[derive(Debug)]
 pub struct ShareRequest {
-    /// Which.
+    /// The share partition to operate on.
     pub key: SharePartitionKey,
-    /// What.
+    /// The operation to perform.
     pub action: ShareAction,
 }
 
-/// What is asked about a share partition.
+/// An operation on a share partition's durable state.
 #[derive(Debug)]
 pub enum ShareAction {
-    /// Begin its state.
+    /// Creates or resets the state (InitializeShareGroupState).
     Initialize {
-        /// Its epoch.
+        /// The epoch of the new state.
         state_epoch: i32,
-        /// Where it starts; −1 if its leader shall choose, which leaves one alone that is begun already.
+        /// The start offset. −1 lets the partition leader choose, and leaves any existing state unchanged.
         start_offset: i64,
     },
-    /// Read it for a leader of this epoch.
+    /// Reads the state for the partition leader (ReadShareGroupState).
     Read {
-        /// The epoch.
+        /// The leader epoch of the requesting broker.
         leader_epoch: i32,
     },
-    /// Change it.
+    /// Updates the state (WriteShareGroupState).
     Write {
-        /// The epoch of the state.
+        /// The state epoch known to the writer.
         state_epoch: i32,
-        /// The epoch of the leader.
+        /// The leader epoch of the writer.
         leader_epoch: i32,
-        /// Where it starts now, −1 if that is unchanged.
+        /// The new start offset, or −1 if unchanged.
         start_offset: i64,
-        /// What has changed after that.
+        /// The offset ranges whose delivery state changed.
         batches: Vec<write_share_group_state::StateBatch>,
     },
-    /// Forget it.
+    /// Deletes the state (DeleteShareGroupState).
     Delete {
-        /// Unless it was begun anew since, with a greater epoch than this.
+        /// The highest state epoch to delete. A state that was reinitialized with a higher epoch is kept.
         newest_epoch: i32,
     },
-    /// Read its start and epochs.
+    /// Reads only the start offset and epochs (ReadShareGroupStateSummary).
     Summarize,
 }
 
-/// Why the coordinator refuses: Kafka's error and sentence.
+/// The Kafka error code and message with which the share coordinator rejects a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareRefusal(pub ErrorCode, pub &'static str);
 
-/// The answer about one share partition.
+/// The share coordinator's reply about one share partition.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShareReply {
-    /// It is begun, changed or forgotten.
+    /// The result of `Initialize`, `Write` or `Delete`.
     Done(Result<(), ShareRefusal>),
-    /// What was read.
+    /// The result of `Read`.
     Read(Result<ShareRead, ShareRefusal>),
-    /// Its start and epochs.
+    /// The result of `Summarize`.
     Summary(Result<ShareSummary, ShareRefusal>),
 }
 
-/// A share partition's state for its leader.
+/// A share partition's durable state, as returned to the partition leader.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ShareRead {
-    /// Its epoch.
+    /// The current state epoch.
     pub state_epoch: i32,
-    /// Where it starts, −1 if the leader shall choose.
+    /// The start offset, or −1 if the leader must choose it.
     pub start_offset: i64,
-    /// What is known after that.
+    /// The recorded delivery state from the start offset on.
     pub batches: Vec<read_share_group_state::StateBatch>,
 }
 
-/// A share partition's start and epochs.
+/// A share partition's start offset and epochs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSummary {
-    /// The epoch of its state.
+    /// The current state epoch.
     pub state_epoch: i32,
-    /// The epoch of its leader.
+    /// The latest recorded leader epoch.
     pub leader_epoch: i32,
-    /// Where it starts, −1 if that is not known.
+    /// The start offset, or −1 if unknown.
     pub start_offset: i64,
 }
 
-/// What the share coordinator is configured by.
+/// The settings of the share coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShareConfig {
-    /// `share.coordinator.snapshot.update.records.per.snapshot`.
+    /// Number of update records between snapshots (`share.coordinator.snapshot.update.records.per.snapshot`).
     pub updates_per_snapshot: u32,
-    /// How old a snapshot grows that holds the log back (`share.coordinator.cold.partition.snapshot.interval.ms`).
+    /// Age at which a snapshot is rewritten so that it does not block log pruning
+    /// (`share.coordinator.cold.partition.snapshot.interval.ms`).
     pub cold_snapshot_ms: u64,
-    /// How often the log is given up to where it can be (`share.coordinator.state.topic.prune.interval.ms`).
+    /// Interval between deletions of the unneeded log prefix (`share.coordinator.state.topic.prune.interval.ms`).
     pub prune_ms: u64,
 }
 
 impl ShareConfig {
-    /// The values that `number` gives for Kafka's names.
+    /// Builds the settings from `number`, which looks up a broker config by its Kafka name.
     pub(crate) fn new(number: impl Fn(&'static str) -> i64) -> ShareConfig {
         let updates = number("share.coordinator.snapshot.update.records.per.snapshot");
         let positive = |name| u64::try_from(number(name)).unwrap_or(0).max(1);
@@ -187,11 +190,11 @@ const FENCED_STATE: ShareRefusal = ShareRefusal(
 );
 
 const NO_RANGE: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "The offsets of a state batch are no range that a log can have.");
+    ShareRefusal(ErrorCode::InvalidRequest, "A state batch has an invalid offset range.");
 const TOO_MANY_BATCHES: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "Too many records of the share partition have fates of their own.");
+    ShareRefusal(ErrorCode::InvalidRequest, "The share partition would exceed the maximum number of state batches.");
 
-/// The coordinator of the share partitions of one partition.
+/// The share coordinator for one `__share_group_state` partition.
 pub(crate) struct ShareCoordinator {
     config: ShareConfig,
     states: States,
@@ -199,12 +202,12 @@ pub(crate) struct ShareCoordinator {
 }
 
 impl ShareCoordinator {
-    /// A coordinator that knows no share partition.
+    /// Creates an empty coordinator.
     pub(crate) fn new(config: ShareConfig) -> ShareCoordinator {
         ShareCoordinator { config, states: States::default(), upkeep: Upkeep::default() }
     }
 
-    /// Takes a request.
+    /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: ShareRequest) -> Step {
         if context.has_room && context.memory_left > LARGEST_SHARE_STATE_BYTES {
             return self.decide(context, ticket, request);
@@ -216,7 +219,7 @@ impl ShareCoordinator {
         if step.records.is_empty() || (context.has_room && fits) {
             return step;
         }
-        // It cannot be recorded, or not be kept: all is as it was.
+        // The change does not fit on disk or in memory, so roll it back.
         match before {
             Some(before) => self.states.insert(key, before),
             None => {
@@ -227,7 +230,7 @@ impl ShareCoordinator {
         Step::refused(ticket, lack)
     }
 
-    /// About what it keeps in memory, in bytes.
+    /// Returns the estimated size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.states.bytes()
     }
@@ -268,7 +271,8 @@ impl ShareCoordinator {
             return Err(FENCED_STATE);
         }
         check_exists(context, key)?;
-        // A group that has not heard the answer asks again, and either may come last: members may have read by then.
+        // A retried or delayed initialization may arrive after members have started consuming, and must not reset their
+        // progress.
         if known.is_some() && start_offset == i64::from(UNKNOWN) {
             return Ok(());
         }
@@ -336,11 +340,12 @@ impl ShareCoordinator {
         if change.batches.iter().any(|batch| !batch.is_range()) {
             return Err(NO_RANGE);
         }
-        // A write that had to be sent again comes after later ones, and what was done below their start is forgotten.
+        // A retried write can arrive after later ones. State below their start offset is already discarded, so the
+        // start offset must not move back.
         if change.state_epoch <= known.state_epoch {
             change.start_offset = change.start_offset.max(known.start_offset);
         }
-        // A batch cuts another one in three at most; what comes of many is looked at.
+        // Each new batch adds at most two batches. Compute the exact count only if that estimate exceeds the limit.
         let is_large = |known: &[Batch]| {
             known.len() + 2 * change.batches.len() > SHARE_STATE_BATCHES
                 && combine(known, &change.batches, change.start_offset).len() > SHARE_STATE_BATCHES
@@ -381,9 +386,9 @@ impl ShareCoordinator {
         })
     }
 
-    /// Makes a change of a known state: an update, or a snapshot when it is time for one.
+    /// Applies a change to an existing state and writes an update record, or a snapshot if one is due.
     fn change(&mut self, context: &Context<'_>, step: &mut Step, key: &SharePartitionKey, change: Change) {
-        let known = self.states.get(key).expect("the state is known");
+        let known = self.states.get(key).expect("the share partition is initialized");
         if known.updates >= self.config.updates_per_snapshot || change.state_epoch > known.state_epoch {
             let mut state = known.clone();
             state.take(change.leader_epoch, change.start_offset, &change.batches);
@@ -413,7 +418,7 @@ impl ShareCoordinator {
         }
     }
 
-    /// States of topics that are gone go too.
+    /// Deletes the state of share partitions whose topic no longer exists.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         let is_gone = |key: &SharePartitionKey| context.topics.name(key.topic_id).is_none();
@@ -422,27 +427,27 @@ impl ShareCoordinator {
         step
     }
 
-    /// The whole log has been replayed.
+    /// Starts the snapshot and pruning timers after log replay.
     pub(crate) fn loaded(&mut self, context: &Context<'_>) {
         self.upkeep.begin(&self.config, context.now_ms);
     }
 
-    /// When [`ShareCoordinator::tick`] is due.
+    /// Returns when [`ShareCoordinator::tick`] should next be called.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.upkeep.next_deadline()
     }
 
-    /// A step's records stand in the log, the first at this offset.
+    /// Reports that a step's records were appended, starting at `first_offset`.
     pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.upkeep.note(offset, &record.key, record.value.is_some());
         }
     }
 
-    /// Takes a record of the log.
+    /// Applies one record of the log.
     ///
     /// # Errors
-    /// If it is none that this coordinator writes.
+    /// Fails if the record is malformed or of an unknown type.
     pub(crate) fn replay(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) -> Result<(), DecodeError> {
         self.upkeep.note(offset, key, value.is_some());
         match record_type(key)? {
@@ -462,7 +467,7 @@ impl ShareCoordinator {
                     topic_id: key.topic_id,
                     partition: key.partition,
                 };
-                // An update of what has been forgotten since is of no interest.
+                // An update without a preceding snapshot is obsolete and has no effect.
                 if let Some(value) = value {
                     let update = decode_value(value)?;
                     self.states.update(&key, |state| state.take_update(update));
@@ -470,7 +475,7 @@ impl ShareCoordinator {
             }
             kind => {
                 return Err(DecodeError::UnsupportedVersion {
-                    name: "the record type of a share state",
+                    name: "share state record type",
                     version: kind,
                 });
             }
@@ -479,7 +484,7 @@ impl ShareCoordinator {
     }
 }
 
-/// A change of a state.
+/// An update to a share partition's state.
 struct Change {
     state_epoch: i32,
     leader_epoch: i32,

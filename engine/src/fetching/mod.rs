@@ -1,14 +1,18 @@
-//! Fetch sessions (KIP-227): a client names its partitions once, then sends and gets only what changed.
+//! Incremental fetch sessions (KIP-227). A client lists its partitions once; later requests and responses carry only
+//! changes.
 //!
-//! A session's epoch moves with each of its requests:
+//! The session epoch advances with each request:
+//!
 //! ```text
-//!   none --epoch 0--> open(next 1) --epoch n--> open(next n + 1, after 2³¹ − 1 comes 1)
-//!   open --epoch 0 or −1, or its last partition forgotten, or evicted--> none
+//! none --epoch 0--> open(next 1) --epoch n--> open(next n + 1, wrapping from 2³¹ − 1 to 1)
+//! open --epoch 0 or −1, last partition removed, or eviction--> none
 //! ```
-//! The invariant: a session's partitions are those that its client believes in, in the order in which they
-//! are to be served: one that gave records goes after all others, so that none starves under a bound on
-//! bytes. A session is never needed for a right answer: a client that loses one starts again with a full
-//! request. This module knows no partitions' state, only what their readers were last told.
+//!
+//! Invariant: a session holds the same partitions as the client's view of it, in serving order. A partition that
+//! returned records moves to the end, so that none starves under a byte limit.
+//!
+//! Sessions are only an optimization: a client that loses one sends a full request. This module does not read partition
+//! state; it remembers the offsets last sent to each client.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,33 +23,34 @@ use crate::io::Instant;
 use crate::limits::FETCH_SESSION_PARTITION_BYTES;
 use crate::protocol::{ErrorCode, Uuid};
 
-/// No session: answers with this id tell the client to go on with full requests.
+/// The session id that means "no session". It tells the client to keep sending full requests.
 pub(crate) const NO_SESSION: i32 = 0;
 /// The epoch of a request that opens a session.
 pub(crate) const FIRST_EPOCH: i32 = 0;
-/// The epoch of a request that wants no session, or ends one.
+/// The epoch of a request that uses no session or closes one.
 pub const LAST_EPOCH: i32 = -1;
 
-/// How a topic is named: by name up to Fetch v12, by id from v13. A session never mixes the two.
+/// Identifies a topic by name (up to Fetch v12) or by id (from v13). A session never mixes the two.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicKey {
-    /// Its name.
+    /// The topic name.
     Name(Rc<str>),
-    /// Its id.
+    /// The topic id.
     Id(Uuid),
 }
 
-/// A partition as a client names it.
+/// A partition as identified in a Fetch request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionKey {
-    /// The topic.
+    /// The topic's name or id.
     pub topic: TopicKey,
     /// The partition's index.
     pub partition: i32,
 }
 
 impl PartitionKey {
-    /// What a session keeps for it. A name that several share is counted for each: one of them may stay alone.
+    /// Returns the session memory charged for this partition. A shared topic name counts for each partition, because
+    /// any one of them can keep it allocated.
     fn bytes(&self) -> usize {
         let name = match &self.topic {
             TopicKey::Name(name) => name.len(),
@@ -55,40 +60,41 @@ impl PartitionKey {
     }
 }
 
-/// What a client wants of one partition.
+/// A client's fetch parameters for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
-    /// The first offset.
+    /// The offset to fetch from.
     pub offset: i64,
-    /// Most bytes.
+    /// Maximum bytes to return for this partition.
     pub max_bytes: i32,
-    /// The leader epoch that the client believes in, −1 for none.
+    /// The current leader epoch known to the client, or −1.
     pub current_leader_epoch: i32,
-    /// The epoch of the client's last record, −1 for none.
+    /// The leader epoch of the last record that the client fetched, or −1.
     pub last_fetched_epoch: i32,
 }
 
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opening {
-    /// Who asks. For anybody but who has opened it a session is not there: it would show the names of its topics.
+    /// The client's principal. A session is visible only to the principal that created it, because it would reveal
+    /// topic names.
     pub principal: Rc<str>,
-    /// The session, or [`NO_SESSION`].
+    /// The session id, or [`NO_SESSION`].
     pub session_id: i32,
-    /// The epoch.
+    /// The session epoch of the request.
     pub epoch: i32,
     /// Whether topics are named by id (v13 and later).
     pub by_id: bool,
-    /// All partitions of a full request; those new or changed of an incremental one.
+    /// All partitions for a full request; only added or changed ones for an incremental request.
     pub wanted: Vec<(PartitionKey, Wanted)>,
-    /// Partitions that leave the session.
+    /// The partitions to remove from the session.
     pub forgotten: Vec<PartitionKey>,
 }
 
-/// A Fetch under way: what to serve, in this order, and how to answer.
+/// A Fetch in progress, after its session has been resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// Every partition to serve.
+    /// All partitions to read, in serving order.
     pub wanted: Vec<(PartitionKey, Wanted)>,
     kind: Kind,
 }
@@ -100,48 +106,50 @@ enum Kind {
     Incremental { session_id: i32 },
 }
 
-/// What one partition is about to show its reader.
+/// A summary of one partition's fetch result, used to decide whether an incremental response includes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shown {
     /// The partition's error.
     pub error: ErrorCode,
-    /// Its high watermark.
+    /// The partition's high watermark.
     pub high_watermark: i64,
-    /// Its first offset.
+    /// The partition's log start offset.
     pub log_start_offset: i64,
-    /// Bytes of records.
+    /// The bytes of records returned.
     pub bytes: usize,
-    /// Whether the reader must be told even without news: its log diverges, or another replica is preferred.
+    /// Whether the partition must be included even if unchanged: the client's log diverges, or another read replica is
+    /// preferred.
     pub urgent: bool,
 }
 
-/// How to answer.
+/// The session id and the set of partitions to put in a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// The session for the client's next request, or [`NO_SESSION`].
+    /// The session id for the client's next request, or [`NO_SESSION`].
     pub session_id: i32,
-    /// For each partition of [`Fetch::wanted`], whether it is in the answer.
+    /// For each entry of [`Fetch::requested`], whether the response includes that partition.
     pub included: Vec<bool>,
 }
 
-/// The sessions of a core's connections, bounded in number and in memory.
+/// One core's cache of fetch sessions, limited in count and memory.
 pub struct FetchSessions {
     slots: usize,
     accounts: Accounts,
-    /// A session unused for this long gives way to any other; one older than this to a larger one.
+    /// A session idle for this long can be evicted by any new session. One older than this can be evicted by a larger
+    /// session.
     eviction: Duration,
     sessions: BTreeMap<i32, Session>,
 }
 
 struct Session {
-    /// Memory for its partitions.
+    /// The memory reserved for the session's partitions.
     held: Reservation,
     principal: Rc<str>,
     by_id: bool,
     next_epoch: i32,
     created: Instant,
     last_used: Instant,
-    /// Partitions by their turn; the lowest is served first.
+    /// The partitions by serving position, lowest first.
     turns: BTreeMap<u64, (PartitionKey, Cached)>,
     places: BTreeMap<PartitionKey, u64>,
     next_turn: u64,
@@ -155,7 +163,8 @@ struct Cached {
 }
 
 impl FetchSessions {
-    /// Room for `slots` sessions (`max.incremental.fetch.session.cache.slots`), as far as the core has memory for them.
+    /// Creates a cache of up to `slots` sessions (`max.incremental.fetch.session.cache.slots`), also limited by the
+    /// core's memory budget.
     pub fn new(slots: usize, eviction: Duration, accounts: Accounts) -> FetchSessions {
         FetchSessions { slots, accounts, eviction, sessions: BTreeMap::new() }
     }
@@ -166,15 +175,16 @@ impl FetchSessions {
         self.sessions.len()
     }
 
-    /// What the session with that id holds, which is more than its partitions take in an answer; 0 if there is none.
+    /// Returns the bytes reserved by a session, or 0 if it does not exist. This exceeds the size of its partition
+    /// entries in a response.
     pub fn bytes_of(&self, id: i32) -> usize {
         self.sessions.get(&id).map_or(0, |session| session.held.bytes())
     }
 
-    /// Takes in a request.
+    /// Applies a Fetch request to its session and returns the partitions to read.
     ///
     /// # Errors
-    /// What the whole request is answered with: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
+    /// Returns the top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
     /// FETCH_SESSION_TOPIC_ID_ERROR.
     pub fn begin(&mut self, now: Instant, opening: Opening) -> Result<Fetch, ErrorCode> {
         let id = opening.session_id;
@@ -201,7 +211,7 @@ impl FetchSessions {
         let changes = !opening.wanted.is_empty() || !opening.forgotten.is_empty();
         session.take_in(opening.wanted, &opening.forgotten);
         if changes && !session.has_memory(&self.accounts) {
-            // Its client begins anew, and asks for all each time.
+            // Drop the session. The client falls back to full requests.
             self.sessions.remove(&id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
@@ -215,12 +225,13 @@ impl FetchSessions {
         Ok(Fetch { wanted, kind: Kind::Incremental { session_id: id } })
     }
 
-    /// Settles what the answer to `fetch` shows; `shown` are its partitions in order. `random` draws ids.
+    /// Creates or updates the session from `results`, one per partition of `fetch`, and selects the partitions for the
+    /// response. `random` generates session ids.
     ///
     /// # Panics
-    /// If `shown` is not as long as the fetch's partitions.
+    /// If `results` does not have one entry per partition.
     pub fn finish(&mut self, now: Instant, fetch: &Fetch, shown: &[Shown], random: impl FnMut() -> u64) -> Answer {
-        assert_eq!(fetch.wanted.len(), shown.len(), "each partition of a fetch shows something");
+        assert_eq!(fetch.wanted.len(), shown.len(), "a fetch has one result per partition");
         match fetch.kind {
             Kind::Sessionless => Answer { session_id: NO_SESSION, included: vec![true; shown.len()] },
             Kind::Full { ref principal, by_id } => {
@@ -229,8 +240,8 @@ impl FetchSessions {
             }
             Kind::Incremental { session_id } => {
                 let tell = |session: &mut Session| session.tell_changes(&fetch.wanted, shown);
-                // The session may have been evicted while the fetch waited; its client is told all, and
-                // learns of the loss with its next request.
+                // The session may have been evicted while the fetch waited. The response then includes all partitions,
+                // and the client's next request fails with FETCH_SESSION_ID_NOT_FOUND.
                 let included = self.sessions.get_mut(&session_id).map(tell);
                 Answer { session_id, included: included.unwrap_or_else(|| vec![true; shown.len()]) }
             }
@@ -260,7 +271,7 @@ impl FetchSessions {
         id
     }
 
-    /// Memory for a session; those that lie idle make room.
+    /// Reserves memory for a new session, evicting idle sessions if necessary.
     fn reserve(&mut self, now: Instant, bytes: usize) -> Option<Reservation> {
         if self.accounts.left(Class::FetchSessions) < bytes {
             self.sessions.retain(|_, session| now.since(session.last_used) <= self.eviction);
@@ -283,8 +294,8 @@ impl FetchSessions {
         }
     }
 
-    /// Whether there is room for one more session of `size` partitions, after evicting at most one: one that
-    /// lies idle, or else the smallest of those past their first youth, if it is smaller than the newcomer.
+    /// Returns true if a slot is available for a session of `size` partitions. Evicts at most one session: an idle one,
+    /// or else the smallest one older than `eviction` if it is smaller than the new session.
     fn make_room(&mut self, now: Instant, size: usize) -> bool {
         if self.sessions.len() < self.slots {
             return true;
@@ -328,7 +339,7 @@ impl Session {
         self.next_turn += 1;
     }
 
-    /// Whether there is memory for the partitions that it has now.
+    /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
     fn has_memory(&mut self, accounts: &Accounts) -> bool {
         let bytes: usize = self.places.keys().map(PartitionKey::bytes).sum();
         let more = bytes.saturating_sub(self.held.bytes());
@@ -357,7 +368,8 @@ impl Session {
         }
     }
 
-    /// Which partitions have news; those that give records go to the end.
+    /// Returns, per partition, whether the response must include it. Partitions that return records move to the end of
+    /// the serving order.
     fn tell_changes(&mut self, wanted: &[(PartitionKey, Wanted)], shown: &[Shown]) -> Vec<bool> {
         let mut included = Vec::with_capacity(shown.len());
         for ((key, _), shown) in wanted.iter().zip(shown) {
@@ -380,13 +392,13 @@ impl Cached {
         cached
     }
 
-    /// Whether that is news to the reader, who is taken to have been told.
+    /// Stores `result` as sent to the client. Returns true if the response must include the partition.
     fn tell(&mut self, shown: &Shown) -> bool {
         let moved =
             self.told_high_watermark != shown.high_watermark || self.told_log_start_offset != shown.log_start_offset;
         let failed = shown.error != ErrorCode::None;
         self.told_log_start_offset = shown.log_start_offset;
-        // After an error the partition is told once more when the error goes.
+        // After an error, include the partition once more when the error clears.
         self.told_high_watermark = if failed { -1 } else { shown.high_watermark };
         moved || failed || shown.bytes > 0 || shown.urgent
     }

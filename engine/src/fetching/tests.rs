@@ -1,7 +1,8 @@
-//! Sessions as text: what a client sends, and what it gets.
+//! Scripted tests of fetch sessions.
 //!
-//! A line is `at SECONDS fetch ID EPOCH [+PARTITION@OFFSET…] [-PARTITION…] : PARTITION=HIGH_WATERMARK/BYTES…`,
-//! the last part being what the partitions that are not at (10, no bytes) show; `!` instead marks an error.
+//! A script line is `at SECONDS fetch ID EPOCH [+PARTITION@OFFSET…] [-PARTITION…] : PARTITION=HIGH_WATERMARK/BYTES…`.
+//! The part after the colon gives the fetch results; `PARTITION=!` is an error. Unlisted partitions have high watermark
+//! 10 and no records.
 
 use super::*;
 use crate::limits::LEAST_MEMORY_PER_CORE;
@@ -19,17 +20,17 @@ impl Client {
     }
 
     fn key(&self, partition: &str) -> PartitionKey {
-        let partition = partition.parse().expect("a number");
+        let partition = partition.parse().expect("the partition is a number");
         let topic = if self.by_id { TopicKey::Id(Uuid([7; 16])) } else { TopicKey::Name("t".into()) };
         PartitionKey { topic, partition }
     }
 
-    /// Plays one line; the answer is `session: partitions in the answer`, or the error.
+    /// Runs one script line. Returns `SESSION: INCLUDED_PARTITIONS`, or the error name.
     fn line(&mut self, line: &str) -> String {
         let (request, shows) = line.split_once(" :").unwrap_or((line, ""));
         let words: Vec<&str> = request.split_whitespace().collect();
-        let now = Instant(words[1].parse::<u64>().expect("seconds") * 1_000_000_000);
-        let (session_id, epoch) = (words[3].parse().expect("an id"), words[4].parse().expect("an epoch"));
+        let now = Instant(words[1].parse::<u64>().expect("the time is a number") * 1_000_000_000);
+        let (session_id, epoch) = (words[3].parse().expect("the session id is a number"), words[4].parse().expect("the epoch is a number"));
         let mut opening = Opening {
             principal: "User:a".into(),
             session_id,
@@ -40,8 +41,8 @@ impl Client {
         };
         for word in &words[5..] {
             if let Some(added) = word.strip_prefix('+') {
-                let (partition, offset) = added.split_once('@').expect("an offset");
-                let offset = offset.parse().expect("an offset");
+                let (partition, offset) = added.split_once('@').expect("an added partition has an offset");
+                let offset = offset.parse().expect("the offset is a number");
                 let wanted = Wanted { offset, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
                 opening.wanted.push((self.key(partition), wanted));
             } else {
@@ -74,14 +75,14 @@ impl Client {
 fn shown(partition: i32, shows: &str) -> Shown {
     let mut shown = Shown { error: ErrorCode::None, high_watermark: 10, log_start_offset: 0, bytes: 0, urgent: false };
     for show in shows.split_whitespace() {
-        let (of, what) = show.split_once('=').expect("a partition");
+        let (of, what) = show.split_once('=').expect("a result names its partition");
         if of.parse() != Ok(partition) {
             continue;
         }
         match what.split_once('/') {
             Some((high_watermark, bytes)) => {
-                shown.high_watermark = high_watermark.parse().expect("an offset");
-                shown.bytes = bytes.parse().expect("bytes");
+                shown.high_watermark = high_watermark.parse().expect("the high watermark is a number");
+                shown.bytes = bytes.parse().expect("the byte count is a number");
             }
             None => {
                 shown = Shown { error: ErrorCode::OffsetOutOfRange, high_watermark: -1, log_start_offset: -1, ..shown }
@@ -97,12 +98,12 @@ fn only_news_is_told_and_who_gave_records_goes_last() {
         ("at 0 fetch 0 0 +0@0 +1@0 +2@0", "1: 0@0 1@0 2@0"),
         ("at 0 fetch 1 1", "1: "),
         ("at 0 fetch 1 2 : 0=11/5 1=11/0", "1: 0@0 1@0"),
-        // Partition 0 gave records: it is served last now. Unchanged, 1 is not told again.
+        // Partition 0 returned records, so it is now served last. Partition 1 is unchanged and omitted.
         ("at 0 fetch 1 3 +0@11 : 0=12/5 1=11/0 2=12/5", "1: 2@0 0@11"),
         ("at 0 fetch 1 4 -1 : 0=13/1 2=13/1", "1: 2@0 0@11"),
         ("at 0 fetch 1 5 : 0=! 2=13/0", "1: 0@11"),
         ("at 0 fetch 1 6 : 0=! 2=13/0", "1: 0@11"),
-        // The error goes; the partition is told although nothing else changed since.
+        // The error clears, so the partition is included although nothing else changed.
         ("at 0 fetch 1 7 : 0=13/0 2=13/0", "1: 0@11"),
         ("at 0 fetch 1 8 : 0=13/0 2=13/0", "1: "),
     ]);
@@ -146,11 +147,11 @@ fn a_full_house_evicts_the_idle_and_the_smaller_alone() {
     Client::new(2).play(&[
         ("at 0 fetch 0 0 +0@0 +1@0", "1: 0@0 1@0"),
         ("at 0 fetch 0 0 +0@0", "2: 0@0"),
-        // Both are young: the third gets no session.
+        // Both sessions are too new to evict, so the third client gets none.
         ("at 100 fetch 0 0 +0@0 +1@0 +2@0", "0: 0@0 1@0 2@0"),
         ("at 100 fetch 1 1", "1: "),
         ("at 100 fetch 2 1", "2: "),
-        // Both are old now but in use: the smaller one gives way to a larger, not to one of its own size.
+        // Both sessions are now old but active. The smaller one can be evicted only by a larger session.
         ("at 150 fetch 0 0 +0@0", "0: 0@0"),
         ("at 150 fetch 0 0 +0@0 +1@0 +2@0", "3: 0@0 1@0 2@0"),
         ("at 150 fetch 2 2", "FetchSessionIdNotFound"),
@@ -188,7 +189,7 @@ fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
             wanted: wanted(0..partitions),
             forgotten: vec![],
         };
-        let fetch = sessions.begin(now, opening).expect("a full request is always taken");
+        let fetch = sessions.begin(now, opening).expect("a full request always succeeds");
         let shown = vec![shown; partitions];
         let draw = || {
             drawn += 1;
@@ -196,12 +197,12 @@ fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
         };
         sessions.finish(now, &fetch, &shown, draw).session_id
     };
-    assert_eq!(open(&mut sessions, at(0), most + 1), NO_SESSION, "not even alone");
+    assert_eq!(open(&mut sessions, at(0), most + 1), NO_SESSION, "a session larger than the budget is not created");
     let first = open(&mut sessions, at(0), most / 2);
     assert_ne!(first, NO_SESSION);
-    assert_eq!(open(&mut sessions, at(60), most), NO_SESSION, "nobody is idle");
+    assert_eq!(open(&mut sessions, at(60), most), NO_SESSION, "no session is idle enough to evict");
     let second = open(&mut sessions, at(60), most / 4);
-    // The first grows to what is left, and is ended by more than that.
+    // The first session can grow into the remaining memory, and is closed when it exceeds it.
     let mut grow = |epoch, partitions: std::ops::Range<usize>| {
         let wanted = wanted(partitions);
         sessions
@@ -221,7 +222,7 @@ fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
     assert_eq!(grow(1, most / 2..3 * most / 4), None);
     assert_eq!(grow(2, most..most + most / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
     assert!(accounts.used(Class::FetchSessions) <= most / 4 * FETCH_SESSION_PARTITION_BYTES);
-    assert_ne!(open(&mut sessions, at(181), most), NO_SESSION, "the second was idle");
+    assert_ne!(open(&mut sessions, at(181), most), NO_SESSION, "the idle second session is evicted");
     let gone = Opening {
         principal: "User:a".into(),
         session_id: second,

@@ -1,4 +1,4 @@
-//! What one file holds, by its name.
+//! Dumps the contents of a single data file, choosing the format by its name.
 
 use std::io;
 use std::path::Path;
@@ -19,16 +19,16 @@ use crate::record::batch::{BatchError, BatchView, batches};
 use crate::record::control::parse_marker;
 use crate::record::{Scratch, TimestampType};
 
-/// How much of a file is read at a time, unless a batch is longer.
+/// Bytes read from a segment at a time, unless a batch is larger.
 const PART_BYTES: usize = 4 << 20;
-/// The longest batch that is shown, and the most that it may unpack to.
+/// Maximum size of a batch that can be dumped, both as stored and after decompression.
 const MOST_BYTES: usize = 1 << 30;
 
-/// Shows what a file holds: a segment's batches, with their records if those are wanted; entries of an index; producers;
-/// groups of a journal; or the records of the metadata log.
+/// Reports the contents of a segment, offset index, transaction index, producer snapshot, journal file or metadata log.
+/// For a segment, `with_records` adds each batch's records.
 ///
 /// # Errors
-/// If it cannot be read, or is none of these.
+/// If the file cannot be read or is none of these types.
 pub async fn dump(io: &Io, path: &Path, with_records: bool, show: Show<'_>) -> io::Result<()> {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     match name.rsplit('.').next() {
@@ -38,11 +38,12 @@ pub async fn dump(io: &Io, path: &Path, with_records: bool, show: Show<'_>) -> i
         Some("producers") => dump_producers(&read(io, path).await?, show),
         Some("journal") => dump_groups(&read(io, path).await?, show),
         _ if name.starts_with("log-") => dump_metadata(io, path, show).await,
-        _ => Err(invalid("there is nothing to show of a file of this name")),
+        _ => Err(invalid("unrecognized file name; expected *.log, *.index, *.txnindex, *.producers, *.journal, or a metadata \
+             log file (log-a, log-b)")),
     }
 }
 
-/// The offset that the name of a segment's file of batches says.
+/// Parses the base offset from the name of a segment's `.log` file. Returns `None` for other files.
 pub fn base_offset(path: &Path) -> Option<i64> {
     let (segment, ending) = SegmentName::of(path.file_name()?.to_str()?)?;
     (ending == "log").then_some(segment.base_offset)
@@ -55,7 +56,7 @@ async fn read(io: &Io, path: &Path) -> io::Result<Bytes> {
     Ok(bytes.slice(..len.min(bytes.len())))
 }
 
-/// Batches in the words of Kafka's `kafka-dump-log`.
+/// Reports a segment's batches with the field names of `kafka-dump-log`.
 async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) -> io::Result<()> {
     let file = io.open(path, OpenMode::Read).await?;
     let (mut position, mut wanted) = (0, PART_BYTES);
@@ -76,7 +77,7 @@ async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) 
                     needed = need;
                     break;
                 }
-                // The room that a segment has for more.
+                // The rest is preallocated space.
                 Err(_) if bytes[taken as usize..].iter().all(|byte| *byte == 0) => return Ok(()),
                 Err(error) => {
                     show(Line::new().with("position", position + taken).with("error", error.to_string()));
@@ -88,7 +89,7 @@ async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) 
         let is_end = position >= file.len().await?;
         if is_end || (taken == 0 && (needed <= wanted || needed > MOST_BYTES)) {
             if !is_end {
-                show(Line::new().with("position", position).with("error", "the batch there is not whole"));
+                show(Line::new().with("position", position).with("error", "the batch at this position is incomplete"));
             }
             return Ok(());
         }
@@ -96,7 +97,7 @@ async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) 
     }
 }
 
-/// What the file holds from `position` on, so many bytes at most.
+/// Reads `wanted` bytes from `position`, extended to a block boundary, or fewer at the end of the file.
 async fn part(file: &File, position: u64, wanted: usize) -> io::Result<Bytes> {
     let start = position - position % BLOCK as u64;
     let before = (position - start) as usize;
@@ -195,7 +196,7 @@ fn dump_runs(bytes: &[u8], show: Show<'_>) -> io::Result<()> {
                 .with("size", run.length)
                 .with("crc", run.crc)
                 .with("maxTimestamp", run.max_timestamp),
-            // What was padded to a block.
+            // Zero padding to the end of the block.
             None if entry.iter().all(|byte| *byte == 0) => break,
             None => line.with("isvalid", false),
         });
@@ -222,7 +223,7 @@ fn dump_aborted(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
 }
 
 fn dump_producers(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
-    let known = ProducerChanges::decode(&mut bytes).ok_or_else(|| invalid("it is damaged"))?;
+    let known = ProducerChanges::decode(&mut bytes).ok_or_else(|| invalid("the producer snapshot is corrupt"))?;
     for producer in known.told() {
         show(
             Line::new()
@@ -246,12 +247,12 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
                 .with("syncedUpTo", header.synced_up_to)
                 .with("hasNextFile", header.span.is_followed),
         ),
-        None => show(Line::new().with("error", "its header is damaged, or it was never used")),
+        None => show(Line::new().with("error", "the journal file's header is corrupt, or the file has never been used")),
     }
     let lineage = FileHeader::parse(bytes).map(|header| header.lineage);
     let mut position = FILE_GROUPS_START as usize;
     while position < bytes.len() {
-        // Others are of an earlier use of the file.
+        // Commit groups of another lineage are left over from an earlier use of the file.
         let found = Group::parse_any(&bytes.slice(position..)).ok();
         let Some(group) = found.filter(|group| lineage.is_none_or(|own| own == group.place.lineage)) else {
             position += BLOCK;

@@ -1,7 +1,7 @@
-//! What the files of data directories hold, for a person.
+//! Read-only inspection of data directories, for the `corelog log` commands.
 //!
-//! The invariant: nothing here writes, locks or flushes. In the directory of a broker that runs it sees what is checkpointed.
-//! What it finds are [`Line`]s, names and values in their order: how they are shown is for who shows them.
+//! Invariant: nothing here writes, locks or flushes. On a running broker's directories it sees the last checkpointed
+//! state. Results are reported as [`ReportLine`]s of ordered names and values, which the caller formats.
 
 mod files;
 mod verify;
@@ -23,23 +23,23 @@ use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
 
-/// A value of a [`Line`].
+/// The value of one field in a [`ReportLine`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// A number.
+    /// An integer.
     Number(i64),
-    /// A number, if there is one.
+    /// An optional integer, displayed like Java's `OptionalLong`.
     Optional(Option<i64>),
-    /// Yes or no.
+    /// A boolean.
     Flag(bool),
-    /// Text.
+    /// A string.
     Text(String),
-    /// Texts.
+    /// A list of strings, displayed comma-separated in brackets.
     List(Vec<String>),
 }
 
 impl fmt::Display for Value {
-    /// In the words of Kafka's tools.
+    /// Formats the value as Kafka's tools do.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Value::Number(number) => write!(f, "{number}"),
@@ -81,12 +81,12 @@ impl From<String> for Value {
     }
 }
 
-/// One thing that was found.
+/// One line of inspection output, such as a batch, a record or a finding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Line {
-    /// Whether it belongs to the line before it, as a record to its batch.
+    /// True if the line is nested under a preceding line, as a record is under its batch.
     pub is_part: bool,
-    /// Names and values.
+    /// The field names and values, in output order.
     pub fields: Vec<(&'static str, Value)>,
 }
 
@@ -115,14 +115,14 @@ impl fmt::Display for Line {
     }
 }
 
-/// Who wants to see what is found.
+/// A callback that receives each line of inspection output.
 pub type Show<'a> = &'a mut dyn FnMut(Line);
 
 fn invalid(why: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }
 
-/// What the metadata log says, and which of its mirrors are not as they should be.
+/// Builds the metadata image from the metadata log. Also returns the paths of mirrors that need repair.
 async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec<PathBuf>)> {
     let mut directory = None;
     for data_dir in data_dirs {
@@ -132,7 +132,7 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
         }
     }
     let Some(directory) = directory else {
-        return Err(invalid("there is no metadata log: name all data directories of a broker"));
+        return Err(invalid("no metadata log found; specify all of the broker's data directories"));
     };
     let (batches, harmed) = MetadataLog::look(io, &directory).await.map_err(invalid)?;
     let mut image = MetadataImage::default();
@@ -144,7 +144,7 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     Ok((image, harmed.into_iter().map(|name| directory.join(name)).collect()))
 }
 
-/// The directories of all journals, with their numbers.
+/// Lists all journals as pairs of their parent directory and their number.
 async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, usize)>> {
     let mut found = Vec::new();
     for data_dir in data_dirs {
@@ -158,7 +158,7 @@ async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, us
     Ok(found)
 }
 
-/// The name of a partition, or what there is of one.
+/// Returns `<topic name>-<partition>`, with the topic id instead of the name if the topic is unknown.
 fn name_of(image: &MetadataImage, id: PartitionId) -> String {
     match image.topics.get(&id.topic_id) {
         Some(topic) => format!("{}-{}", topic.name, id.partition),
@@ -166,7 +166,7 @@ fn name_of(image: &MetadataImage, id: PartitionId) -> String {
     }
 }
 
-/// The newest record of each partition, of all journals.
+/// Returns each partition's newest checkpointed state across all journals.
 async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<PartitionId, LogRecord>> {
     let mut found: BTreeMap<PartitionId, LogRecord> = BTreeMap::new();
     for (root, number) in journals(io, data_dirs).await? {
@@ -180,10 +180,10 @@ async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Partitio
     Ok(found)
 }
 
-/// Shows each partition of a broker's data directories as the newest checkpoints have it.
+/// Reports the state of each partition in a broker's data directories, as of the newest checkpoints.
 ///
 /// # Errors
-/// If the directory is no broker's, or cannot be read.
+/// If the directories hold no broker data or cannot be read.
 pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::Result<()> {
     let (image, _) = image(io, data_dirs).await?;
     for (id, record) in records(io, data_dirs).await? {
@@ -208,10 +208,10 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::R
     Ok(())
 }
 
-/// Shows the checkpoints of a broker's data directories: where each journal's replay starts.
+/// Reports the checkpoints in a broker's data directories, including where each journal's replay starts.
 ///
 /// # Errors
-/// If the directory is no broker's, or cannot be read.
+/// If a journal directory or its checkpoint cannot be read.
 pub async fn checkpoints(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::Result<()> {
     for (root, number) in journals(io, data_dirs).await? {
         let (contents, _) = checkpoint::load(io, &root.join(number.to_string())).await?;

@@ -1,4 +1,4 @@
-//! A walk through data directories that finds what is not as it was written.
+//! Verifies a broker's data directories and reports corrupt or missing data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,14 +18,14 @@ use crate::metadata::MetadataImage;
 use crate::node::losses;
 use crate::protocol::Uuid;
 
-/// Told how many bytes have been read, of how many.
+/// A progress callback that receives the bytes verified so far and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// Reads all that the data directories of a broker hold, and shows each thing that is not as it was written; gives how many
-/// there are. Where a broker runs, its journals are left out: it writes to them.
+/// Verifies all data in a broker's data directories, reports each problem, and returns the number of problems. If
+/// `is_in_use`, the journals are skipped because the running broker is writing to them.
 ///
 /// # Errors
-/// If the directory is no broker's, or there is a lack of something.
+/// If the directories hold no broker data, or on resource exhaustion.
 pub async fn verify(
     io: &Io,
     data_dirs: &[PathBuf],
@@ -40,9 +40,10 @@ pub async fn verify(
     };
     let (image, harmed) = image(io, data_dirs).await?;
     for path in harmed {
-        tell(of_file(&path, "it is damaged; the next start writes it anew from its mirror"));
+        tell(of_file(&path, "this copy of the metadata log is corrupt; the next startup rebuilds it from its mirror"));
     }
-    // A broker without a vote keeps no metadata: its partitions are those whose directories say so, and no start can be foreseen.
+    // A broker that is not a quorum voter stores no metadata. Its partitions are identified by their directories, and
+    // the outcome of its startup cannot be predicted.
     let has_metadata = !image.cluster_id.is_empty();
     let labelled = if has_metadata { BTreeMap::new() } else { labelled_directories(io, data_dirs).await? };
     if !is_in_use && has_metadata {
@@ -60,19 +61,19 @@ pub async fn verify(
         let dir = directory_of(io, data_dirs, *id, &name).await;
         let label = Label::of(io, &dir).await.unwrap_or_default();
         if !record.segments.is_empty() && label.is_of_another(*id) {
-            tell(of_file(&dir, "its partition.metadata names another partition; put the right directory in its place"));
+            tell(of_file(&dir, "the directory's partition.metadata names another partition; replace it with the correct directory"));
             continue;
         }
         if !record.segments.is_empty() && !label.is_of(*id) && !is_in_use {
-            tell(of_file(&dir, "its partition.metadata is damaged or missing; no record depends on it"));
+            tell(of_file(&dir, "the directory's partition.metadata is corrupt or missing; no records are affected"));
         }
         for (from, to) in record.damaged.iter().filter(|(_, to)| *to > record.log_start_offset) {
-            tell(of_offsets(&name, *from, *to, "the journal had lost them"));
+            tell(of_offsets(&name, *from, *to, "these records were lost to journal corruption"));
         }
         for index in 0..record.segments.len() {
             let mut of_segment = Vec::new();
             verify_segment(io, &dir, &name, record, index, &mut of_segment).await?;
-            // Of a broker that runs the segment may be gone by now, or on another disk.
+            // A running broker may have deleted the segment or moved it to another disk in the meantime.
             if !of_segment.is_empty()
                 && is_still_there(io, data_dirs, *id, &record.segments[index]).await
                 && directory_of(io, data_dirs, *id, &name).await == dir
@@ -86,7 +87,7 @@ pub async fn verify(
     Ok(found)
 }
 
-/// The directories in the data directories by their topics, each by its name and with what it says of itself.
+/// Lists the partition directories by topic id, each with its name and its `partition.metadata`.
 async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Uuid, Vec<(String, Label)>>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
     for data_dir in data_dirs {
@@ -100,18 +101,18 @@ async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTre
     Ok(all)
 }
 
-/// Reads what a start reads, and tells what that would meet.
+/// Reads the checkpoints and journals as recovery would, and reports the problems that the next startup would find.
 async fn verify_start(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, tell: Show<'_>) -> io::Result<()> {
     let mut readings = Vec::new();
     for (root, number) in journals(io, data_dirs).await? {
         let dir = root.join(number.to_string());
         for path in checkpoint::damaged_copies(io, &dir).await? {
-            tell(of_file(&path, "it is damaged; the next start writes it anew from the other copy"));
+            tell(of_file(&path, "this copy of the checkpoint is corrupt; the next startup rebuilds it from the other copy"));
         }
         let reading = recovery::read_journal(io, &root, number, None).await?;
         let corrupt = reading.corrupt_groups();
         if corrupt > 0 {
-            tell(of_file(&dir, "groups that had been synced are corrupt or lost").with("commitGroups", corrupt));
+            tell(of_file(&dir, "journal data that had been flushed to disk is corrupt or missing").with("commitGroups", corrupt));
         }
         readings.push(reading);
     }
@@ -129,7 +130,7 @@ fn of_offsets(partition: &str, from: i64, to: i64, what: &str) -> Line {
     Line::new().with("partition", partition).with("fromOffset", from).with("toOffset", to).with("finding", what)
 }
 
-/// Where a partition's files are. A move that a crash has cut off may have left an older one.
+/// Returns a partition's current directory. A move interrupted by a crash may have left an older one as well.
 async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &str) -> PathBuf {
     let mut newest = None;
     for (is_other, name) in [(true, other_name(id)), (false, name.to_owned())] {
@@ -169,7 +170,7 @@ async fn verify_segment(
         file => file?,
     };
     if !segment::is_index_whole(io, dir, segment).await? {
-        found.push(of_file(&segment.index_path(dir), "it is damaged; readers go through the batches instead"));
+        found.push(of_file(&segment.index_path(dir), "the offset index is corrupt; reads rebuild it from the segment's batches"));
     }
     let mut runs = segment::load_index(io, dir, segment).await?;
     runs.extend(segment.open_run);
@@ -182,27 +183,28 @@ async fn verify_segment(
         let whole = check_runs(io, &file, &runs[at..at + count]).await?;
         for (run, is_whole) in runs[at..at + count].iter().zip(whole) {
             if run.base_offset > next {
-                found.push(of_offsets(name, next, run.base_offset, "nothing is left of them"));
+                found.push(of_offsets(name, next, run.base_offset, "the segment has no readable records at these offsets"));
             }
             if !is_whole && run.end_offset > record.log_start_offset {
-                found.push(of_offsets(name, run.base_offset, run.end_offset, "they are not what was written"));
+                found.push(of_offsets(name, run.base_offset, run.end_offset, "these records are corrupt (checksum mismatch)"));
             }
             next = run.end_offset;
         }
         at += count;
     }
     if next < segment.end_offset {
-        found.push(of_offsets(name, next, segment.end_offset, "nothing is left of them"));
+        found.push(of_offsets(name, next, segment.end_offset, "the segment has no readable records at these offsets"));
     }
     if matches!(segment.producers, SavedProducers::InFile(_))
         && producer_snapshot::load(io, dir, segment).await?.is_none()
     {
-        let what = "it is damaged; to cut the log there takes a walk through what is before";
+        let what = "the producer snapshot is corrupt; truncating the log in this segment will require scanning earlier \
+             segments";
         found.push(of_file(&segment.producers_path(dir), what));
     }
     if !transaction_index::is_whole(io, dir, segment).await? {
         let path = segment.transaction_index_path(dir);
-        found.push(of_file(&path, "it is damaged; readers go through the batches instead"));
+        found.push(of_file(&path, "the transaction index is corrupt; reads rebuild it from the log's batches"));
     }
     Ok(())
 }

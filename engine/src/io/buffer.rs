@@ -1,9 +1,10 @@
 //! Block-aligned buffers, pooled per core.
 //!
-//! Direct I/O wants memory, position and length in whole blocks. A [`Buffer`] is such memory: owned and
-//! writable, then frozen into [`Bytes`], whose clones and slices share it without a copy, on any core.
-//! The invariant: a buffer's memory starts on a block and its capacity is whole blocks; every byte below
-//! its capacity has been initialised. It does not know what it holds.
+//! Direct I/O requires block-aligned memory, positions and lengths. A [`Buffer`] is owned, writable, aligned memory. It
+//! can be frozen into [`Bytes`], whose clones and slices share the memory across cores without copying.
+//!
+//! Invariant: a buffer starts on a block boundary, its capacity is a multiple of the block size, and every byte within
+//! its capacity is initialised.
 
 #![allow(unsafe_code)]
 
@@ -16,14 +17,14 @@ use bytes::Bytes;
 
 mod space;
 
-/// The unit of direct I/O: positions, lengths and memory are multiples of it. 4096 bytes.
+/// The direct I/O block size in bytes. File positions, lengths and memory addresses are multiples of it.
 pub const BLOCK: usize = 4096;
 
-/// The largest buffer that goes back to the pool, as a power of two: 2 MiB.
+/// Base-2 logarithm of the largest pooled buffer size (2 MiB).
 const LARGEST_POOLED_CLASS: usize = 21;
 const SMALLEST_CLASS: usize = BLOCK.trailing_zeros() as usize;
-/// Most bytes that one core keeps in its pool unless [`bound_pool`] says less: 64 MiB, what eviction from the tail and
-/// segment writes give back at once. What does not fit is unmapped, and costs page faults when it is taken again.
+/// Maximum size of a core's pool, unless lowered by [`set_pool_limit`]. 64 MiB covers the buffers that tail cache
+/// eviction and segment writes free at once. Excess memory is returned to the OS and incurs page faults when reused.
 const POOL_BYTES: usize = 64 << 20;
 
 /// `len` rounded up to whole blocks.
@@ -43,14 +44,14 @@ pub struct Buffer {
     capacity: usize,
 }
 
-// SAFETY: a Buffer owns its memory alone, like a Vec<u8>; nothing in it is tied to a thread.
+// SAFETY: like a `Vec<u8>`, a `Buffer` owns its memory exclusively and is not tied to a thread.
 unsafe impl Send for Buffer {}
 // SAFETY: shared access only reads.
 unsafe impl Sync for Buffer {}
 
 impl Buffer {
-    /// A buffer of length 0 that can grow to `capacity` bytes (rounded up to a size class) in place.
-    /// Bytes from the pool keep what they held; only [`Buffer::zeroed`] promises zeros.
+    /// Creates an empty buffer with `capacity` rounded up to a size class. Pooled memory keeps its old contents; only
+    /// [`Buffer::zeroed`] guarantees zeros.
     pub fn with_capacity(capacity: usize) -> Buffer {
         let capacity = class_capacity(capacity.max(1));
         take_pooled(capacity).unwrap_or_else(|| Buffer::allocate(capacity))
@@ -82,24 +83,24 @@ impl Buffer {
         Buffer { memory, len: 0, capacity }
     }
 
-    /// Bytes that the buffer can hold without moving.
+    /// Returns the size of the buffer's allocation in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Sets the length; bytes that it uncovers are whatever was there (initialised, but stale).
+    /// Sets the length. Newly exposed bytes are initialised but may hold stale data.
     ///
     /// # Panics
-    /// If `len` exceeds the capacity.
+    /// Panics if `len` exceeds the capacity.
     pub(crate) fn set_len(&mut self, len: usize) {
-        assert!(len <= self.capacity, "a buffer cannot be longer than its memory");
+        assert!(len <= self.capacity, "a buffer's length must not exceed its capacity");
         self.len = len;
     }
 
     /// Appends a copy of `bytes`.
     ///
     /// # Panics
-    /// If they do not fit into the capacity: callers size their buffers first.
+    /// Panics if the capacity is exceeded. Buffers never grow.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         let start = self.len;
         self.set_len(start + bytes.len());
@@ -113,12 +114,12 @@ impl Buffer {
         self[start..].fill(0);
     }
 
-    /// The first byte's address, for an operation of the ring that fills the memory.
+    /// Returns a pointer to the buffer's memory, for an io_uring operation to write to.
     pub(crate) fn as_mut_pointer(&mut self) -> *mut u8 {
         self.memory.as_ptr()
     }
 
-    /// Makes the buffer immutable and shareable. The memory returns to a pool with the last clone.
+    /// Makes the buffer immutable and shareable. The memory returns to a pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -155,7 +156,7 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         match class_of(self.capacity) {
             Some(_) if give_to_pool(self) => {}
-            // SAFETY: the memory was taken for this capacity, and nobody else has it.
+            // SAFETY: the memory was allocated with this capacity and has no other owner.
             Some(_) => unsafe { space::give_back(self.memory, self.capacity) },
             // SAFETY: the memory came from the global allocator with this very layout.
             None => unsafe { dealloc(self.memory.as_ptr(), layout(self.capacity)) },
@@ -164,10 +165,10 @@ impl Drop for Buffer {
 }
 
 fn layout(capacity: usize) -> Layout {
-    Layout::from_size_align(capacity, BLOCK).expect("a capacity far below isize::MAX")
+    Layout::from_size_align(capacity, BLOCK).expect("a buffer's capacity must be below isize::MAX")
 }
 
-/// The memory, in bytes, that a buffer made for `len` bytes takes.
+/// Returns the number of bytes actually allocated for a buffer of `len` bytes.
 pub(crate) fn capacity_for(len: usize) -> usize {
     class_capacity(len.max(1))
 }
@@ -182,12 +183,12 @@ struct Pool {
     free: [Vec<NonNull<u8>>; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
     bytes: usize,
     most_bytes: usize,
-    /// The fewest bytes that it has held since [`trim_pool`].
+    /// The minimum size of the pool since the last [`trim_pool`], in bytes.
     least_bytes: usize,
 }
 
 impl Pool {
-    /// Gives memory back to the system until no more than `bytes` are held.
+    /// Returns memory to the OS until the pool holds at most `bytes`.
     fn shrink_to(&mut self, bytes: usize) {
         for class in (0..self.free.len()).rev() {
             while self.bytes > bytes {
@@ -202,7 +203,7 @@ impl Pool {
     }
 }
 
-/// From now on this core's pool holds no more than so many bytes.
+/// Limits this core's pool to `bytes`, releasing any excess.
 pub(crate) fn bound_pool(bytes: usize) {
     POOL.with_borrow_mut(|pool| {
         pool.most_bytes = bytes.min(POOL_BYTES);
@@ -210,7 +211,7 @@ pub(crate) fn bound_pool(bytes: usize) {
     });
 }
 
-/// Gives back what the pool of this core has held without use since the last call.
+/// Releases the memory in this core's pool that has gone unused since the previous call.
 pub(crate) fn trim_pool() {
     POOL.with_borrow_mut(|pool| {
         pool.shrink_to(pool.bytes - pool.least_bytes);
@@ -249,7 +250,7 @@ fn take_pooled(capacity: usize) -> Option<Buffer> {
     })
 }
 
-/// Keeps the buffer's memory for the next one of its size; false if the pool has enough or is gone.
+/// Returns the buffer's memory to the pool. Returns false if the pool is full or already destroyed.
 fn give_to_pool(buffer: &mut Buffer) -> bool {
     let Some(class) = class_of(buffer.capacity) else { return false };
     let kept = POOL.try_with(|pool| {
@@ -304,13 +305,13 @@ mod tests {
         let in_use = Buffer::zeroed(1 << 20);
         let held = pooled_bytes();
         trim_pool();
-        assert_eq!(pooled_bytes(), 0, "of {held} nothing was used");
+        assert_eq!(pooled_bytes(), 0, "all {held} unused bytes must be released");
         drop(in_use);
         trim_pool();
         let taken = Buffer::zeroed(1 << 20);
         drop(taken);
         trim_pool();
-        assert_eq!(pooled_bytes(), 1 << 20, "it was used");
+        assert_eq!(pooled_bytes(), 1 << 20, "a recently used buffer must stay in the pool");
         bound_pool(BLOCK);
         assert!(pooled_bytes() <= BLOCK);
     }

@@ -1,9 +1,10 @@
-//! What an error of the disk means for whoever meets it.
+//! Classification of disk errors into three kinds, each handled differently.
 //!
-//! Three kinds call for three answers. A *lack* (of space, descriptors, memory) passes: the work is put off and tried
-//! again. A failed *flush* voids what was written before it, also if a later flush succeeds (Rebello et al., "Can
-//! Applications Recover from fsync Failures?", 2020): whoever relies on it leaves and recovers from disk. Everything
-//! else is the fault of the one *file* that was touched, and costs what that file holds.
+//! - *Resource exhaustion* (disk space, file descriptors, memory) is temporary. The operation is retried later.
+//! - A failed *flush* invalidates the writes before it, even if a later flush succeeds (Rebello et al., "Can
+//!   Applications Recover from fsync Failures?", 2020). Code that relies on those writes must stop and recover from
+//!   disk.
+//! - Any other error is attributed to the one *file* that was accessed, and affects only that file's data.
 
 use std::fmt;
 use std::io;
@@ -11,54 +12,55 @@ use std::time::Duration;
 
 use super::Io;
 
-/// How long it is left alone until what the machine had too little of is tried again.
+/// Delay before retrying an operation that failed from resource exhaustion.
 const LACK_PAUSE: Duration = Duration::from_millis(100);
-/// Of a lack that lasts, so many tries make one line in the log: one a minute.
+/// Number of retries per logged warning while a resource stays exhausted: one warning a minute.
 const TRIES_PER_LINE: u64 = 600;
 
-/// What an error means.
+/// The kind of a disk error, which determines how the error is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskFault {
-    /// The machine has too little of something; nothing is broken.
+    /// A resource is temporarily exhausted. No data is affected.
     Lack(Lack),
-    /// A flush has failed: what was written before it is void.
+    /// A flush failed, so the preceding writes must be considered lost.
     Flush,
     /// The file is missing, shorter than it was, or cannot be read or written.
     File,
 }
 
-/// What a machine may have too little of.
+/// An operating system resource that has run out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lack {
-    /// ENOSPC, EDQUOT.
+    /// Disk space or quota (ENOSPC, EDQUOT).
     Space,
-    /// EMFILE, ENFILE.
+    /// File descriptors (EMFILE, ENFILE).
     Descriptors,
-    /// ENOMEM, ENOBUFS.
+    /// Memory (ENOMEM, ENOBUFS).
     Memory,
 }
 
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Lack::Space => "space on the disk",
+            Lack::Space => "disk space",
             Lack::Descriptors => "file descriptors",
             Lack::Memory => "memory",
         })
     }
 }
 
-/// A flush's error, with the one that the kernel gave.
+/// Wraps the kernel error of a failed flush.
 #[derive(Debug, thiserror::Error)]
 #[error("a flush failed: {0}")]
 struct FlushFailed(io::Error);
 
-/// Marks an error as that of a flush. It is one whatever its code says, ENOSPC included.
+/// Marks `error` as a flush failure, regardless of its error code (even ENOSPC).
 pub(crate) fn of_flush(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), FlushFailed(error))
 }
 
-/// Marks an error of a write that flushes as it writes (RWF_DSYNC). A lack was met before anything was written.
+/// Marks the error of an RWF_DSYNC write as a flush failure. Resource exhaustion is exempt, because it occurs before
+/// anything is written.
 pub(super) fn of_durable_write(error: io::Error) -> io::Error {
     match DiskFault::of(&error) {
         DiskFault::Lack(_) => error,
@@ -66,7 +68,8 @@ pub(super) fn of_durable_write(error: io::Error) -> io::Error {
     }
 }
 
-/// Does `work` again as long as it only lacks something. For what may be done twice, and nothing can go on without.
+/// Retries `work` for as long as it fails from resource exhaustion. For idempotent operations that the broker cannot
+/// proceed without. `operation` describes the work in log messages.
 pub(crate) async fn despite_lacks<T>(
     io: &Io,
     what: &str,
@@ -76,18 +79,18 @@ pub(crate) async fn despite_lacks<T>(
         match work().await {
             Err(error) if DiskFault::lack(&error).is_some() => {
                 if tries.is_multiple_of(TRIES_PER_LINE) {
-                    tracing::warn!("{what} has to wait: {error}");
+                    tracing::warn!("{what} failed because a resource is exhausted, and will be retried: {error}");
                 }
                 io.sleep(LACK_PAUSE).await;
             }
             result => return result,
         }
     }
-    unreachable!("nobody waits that long");
+    unreachable!("the 64-bit retry counter cannot run out");
 }
 
 impl DiskFault {
-    /// What the error means.
+    /// Classifies `error`.
     pub(crate) fn of(error: &io::Error) -> DiskFault {
         let is_flush = error.get_ref().is_some_and(|inner| inner.is::<FlushFailed>());
         if is_flush {
@@ -104,12 +107,12 @@ impl DiskFault {
         }
     }
 
-    /// Whether it is one file's fault alone.
+    /// Returns true if `error` affects only the file that was accessed.
     pub(crate) fn is_of_file(error: &io::Error) -> bool {
         DiskFault::of(error) == DiskFault::File
     }
 
-    /// What there is too little of, if that is what the error says.
+    /// Returns the exhausted resource, or `None` if `error` has another cause.
     pub(crate) fn lack(error: &io::Error) -> Option<Lack> {
         match DiskFault::of(error) {
             DiskFault::Lack(lack) => Some(lack),
@@ -147,7 +150,7 @@ mod tests {
             }
             Ok::<(), io::Error>(())
         });
-        done.expect("nothing is broken and nothing lacks");
+        done.expect("transient errors must be retried");
     }
 
     #[test]

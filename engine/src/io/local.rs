@@ -1,7 +1,7 @@
-//! What tasks of one core wait on: a one-shot value, and a bell.
+//! Synchronisation between tasks on the same core: a one-shot channel, a FIFO lock and a notification.
 //!
-//! Nothing here crosses a core ([`super::mailbox`] does) and nothing here reads a clock or chance, so it is
-//! the same under both backends.
+//! Use [`super::mailbox`] to communicate between cores. These primitives use neither clocks nor randomness, so they
+//! behave the same on both backends.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,20 +16,20 @@ struct Slot<T> {
     sender_gone: bool,
 }
 
-/// The end that sends a one-shot's value.
+/// The sending half of a one-shot channel.
 pub struct Sender<T>(Rc<RefCell<Slot<T>>>);
 
-/// A future of a one-shot's value; `None` when the sender was dropped without sending.
+/// The receiving half of a one-shot channel. Resolves to `None` if the sender is dropped without sending.
 pub struct Receiver<T>(Rc<RefCell<Slot<T>>>);
 
-/// A channel for one value between two tasks of a core.
+/// Creates a channel that carries one value between two tasks on the same core.
 pub fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
     let slot = Rc::new(RefCell::new(Slot { value: None, waker: None, sender_gone: false }));
     (Sender(slot.clone()), Receiver(slot))
 }
 
 impl<T> Sender<T> {
-    /// Hands over the value and wakes the receiver; a receiver that is gone loses it.
+    /// Sends the value and wakes the receiver. The value is discarded if the receiver has been dropped.
     pub fn send(self, value: T) {
         self.0.borrow_mut().value = Some(value);
     }
@@ -49,7 +49,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Changes the value where it lies, if it is there.
+    /// Modifies the value in place if it has been sent but not yet received.
     pub fn change(&mut self, change: impl FnOnce(&mut T)) {
         if let Some(value) = &mut self.0.borrow_mut().value {
             change(value);
@@ -72,13 +72,13 @@ impl<T> Future for Receiver<T> {
     }
 }
 
-/// Lets tasks do something one after another, in the order in which they come.
+/// A lock that admits tasks one at a time, in arrival order.
 #[derive(Default)]
 pub struct Line(RefCell<Option<Receiver<()>>>);
 
 impl Line {
-    /// Waits for the task before; the next one waits until what this gives is dropped. A task that gives up waiting lets the next
-    /// one in early, so a line bounds a cost and guards no state.
+    /// Waits for the previous holder and returns a guard that releases the lock when dropped. Cancelling the wait
+    /// admits the next task early, so use this lock only to limit concurrency, never to protect state.
     pub async fn turn(&self) -> Sender<()> {
         let (turn, ended) = oneshot();
         if let Some(before) = self.0.replace(Some(ended)) {
@@ -91,17 +91,17 @@ impl Line {
 #[derive(Default)]
 struct BellState {
     rings: u64,
-    /// In the order in which they came.
+    /// Wakers of the waiting tasks, keyed by arrival order.
     waiting: BTreeMap<u64, Waker>,
     came: u64,
 }
 
-/// A bell that any number of tasks of a core can wait for. A ring is never missed by one who noted
-/// [`Bell::rings`] before looking at the state that the bell announces.
+/// A notification that any number of tasks on one core can wait for. To avoid missing a notification, read
+/// [`Notify::generation`] before checking the associated state.
 #[derive(Clone, Default)]
 pub struct Bell(Rc<RefCell<BellState>>);
 
-/// A wait for a ring. It stands in the bell's list until then, or until it is dropped.
+/// A future that waits for a notification. It stays in the waiter list until it is notified or dropped.
 struct Rung<'a> {
     bell: &'a Bell,
     seen: u64,
@@ -140,12 +140,12 @@ impl Drop for Rung<'_> {
 }
 
 impl Bell {
-    /// How often the bell has rung.
+    /// Returns the number of notifications so far.
     pub fn rings(&self) -> u64 {
         self.0.borrow().rings
     }
 
-    /// Wakes all who wait.
+    /// Wakes all waiting tasks.
     pub fn ring(&self) {
         let waiting = {
             let mut state = self.0.borrow_mut();
@@ -157,12 +157,12 @@ impl Bell {
         }
     }
 
-    /// Completes once the bell has rung more often than `seen` times.
+    /// Waits until the number of notifications exceeds `seen`.
     pub async fn rung_since(&self, seen: u64) {
         Rung { bell: self, seen, place: None }.await
     }
 
-    /// Waits until `condition` gives a value, looking again at each ring.
+    /// Waits until `condition` returns `Some`, re-evaluating it after each notification.
     pub async fn until<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
         loop {
             let seen = self.rings();

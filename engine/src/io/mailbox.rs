@@ -1,11 +1,11 @@
-//! Messages between cores.
+//! Message passing between cores.
 //!
-//! A [`Mailbox`] belongs to one core and can send to each core that was made with it. Messages of one pair
-//! of cores arrive in the order in which they were sent. A mailbox is unbounded by itself: what bounds it is
-//! that each request in it holds a place in its connection's window (`limits.rs`), and each answer its request.
+//! A [`Mailbox`] belongs to one core and can send to every core in its set. Messages between any two cores arrive in
+//! order. The mailbox itself is unbounded, but each request in it counts against its connection's in-flight limit, and
+//! each response belongs to such a request.
 //!
-//! The sender puts the message into a slot of the receiver (`staged`); the backend then moves it within the
-//! receiver's reach (`ready`): at once in production, in seeded order and after a seeded delay in simulation.
+//! The sender appends a message to the receiver's `staged` queue, and the backend then moves it to the `ready` queue.
+//! This happens immediately in production, and with a seeded delay and order in simulation.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,10 +13,10 @@ use std::task::{Poll, Waker};
 
 use super::Io;
 
-/// What a backend may do with a message on its way: deliver the oldest one of its sender.
+/// A type-erased inbox through which the backend delivers staged messages.
 pub(crate) trait Letterbox: Send + Sync {
-    /// Moves the oldest message staged by core `from` to the receiver and gives the waker, if it waits.
-    /// Called once for each message.
+    /// Makes the oldest message staged by core `from` available to the receiver. Returns the receiver's waker if it is
+    /// waiting. Must be called once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 
@@ -30,26 +30,26 @@ struct Inbox<M>(Mutex<State<M>>);
 
 impl<M> Inbox<M> {
     fn lock(&self) -> MutexGuard<'_, State<M>> {
-        self.0.lock().expect("no holder of an inbox's lock panics")
+        self.0.lock().expect("the inbox mutex must not be poisoned")
     }
 }
 
 impl<M: Send> Letterbox for Inbox<M> {
     fn deliver_from(&self, from: usize) -> Option<Waker> {
         let mut state = self.lock();
-        let message = state.staged[from].pop_front().expect("one delivery for each staged message");
+        let message = state.staged[from].pop_front().expect("every delivery must have a staged message");
         state.ready.push_back(message);
         state.waker.take()
     }
 }
 
-/// One core's end of the mailboxes between cores.
+/// One core's endpoint for sending and receiving inter-core messages.
 pub struct Mailbox<M> {
     core: usize,
     inboxes: Vec<Arc<Inbox<M>>>,
 }
 
-/// Mailboxes for `cores` cores, each to be moved to its core.
+/// Creates a connected set of mailboxes, one for each of `cores` cores.
 pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
     let inbox = |_| {
         let staged = (0..cores).map(|_| VecDeque::new()).collect();
@@ -67,7 +67,7 @@ impl<M: Send + 'static> Mailbox<M> {
         io.deliver(to, inbox.clone());
     }
 
-    /// All messages that have arrived, at least one, oldest first.
+    /// Waits for at least one message and returns all that have arrived, oldest first.
     pub async fn receive(&self) -> VecDeque<M> {
         std::future::poll_fn(|cx| {
             let mut state = self.inboxes[self.core].lock();

@@ -1,11 +1,12 @@
-//! The one seam to the world: clock, chance, disk, network, tasks, and the mailboxes between cores.
+//! The I/O abstraction: clocks, randomness, disk, network, tasks and inter-core mailboxes.
 //!
-//! Everything above this module reaches the world through an [`Io`], a concrete handle with two backends:
-//! [`uring`], a glommio executor with an io_uring of its own per core, and [`sim`], a seeded simulation.
-//! The invariant: given the same answers from here, the rest of the engine does the same things.
-//! This module does not know what the bytes mean.
+//! All other engine code performs I/O through an [`Io`], a concrete handle with two backends: [`uring`], a glommio
+//! executor with a dedicated io_uring per core, and [`sim`], a seeded simulation. This module does not interpret the
+//! bytes it transfers.
 //!
-//! An operation owns its buffers until its completion has arrived, also when its future is dropped.
+//! Invariants:
+//! - Given the same results from this module, the rest of the engine behaves deterministically.
+//! - An operation owns its buffers until it completes, even if its future is dropped.
 
 pub mod buffer;
 pub(crate) mod fault;
@@ -43,13 +44,13 @@ pub(crate) use rate_limiter::RateLimiter;
 /// spawns. Entry points to large parts of the broker return this type instead, so that those parts are compiled once.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// Milliseconds since 1970 in whole seconds, rounded up; at least 1.
+/// Converts a Unix time in milliseconds to seconds, rounding up. The result is at least 1.
 pub(crate) fn seconds(wall_clock_ms: i64) -> u32 {
     let seconds = wall_clock_ms.saturating_add(999) / 1000;
     u32::try_from(seconds.max(1)).unwrap_or(u32::MAX)
 }
 
-/// A point of the monotonic clock, in nanoseconds since an origin that only the backend knows.
+/// A reading of the monotonic clock, in nanoseconds since a backend-specific origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(pub u64);
 
@@ -59,12 +60,13 @@ impl Instant {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// In whole milliseconds, rounded down: for whether something is due.
+    /// Returns the time in milliseconds, rounded down. Use this to test whether a deadline has passed.
     pub(crate) fn ms(self) -> u64 {
         self.0 / 1_000_000
     }
 
-    /// Rounded up: for what a time is counted from, so that none is shorter than it is said to be.
+    /// Returns the time in milliseconds, rounded up. Use this for the start of an interval, so that timeouts never fire
+    /// early.
     pub(crate) fn next_ms(self) -> u64 {
         self.0.div_ceil(1_000_000)
     }
@@ -77,57 +79,58 @@ impl std::ops::Add<Duration> for Instant {
     }
 }
 
-/// Classes of work; each has its share of a core.
+/// The scheduling class of a task. Each class gets its own share of the core's CPU time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// Connections, the shard's loop, the journal.
+    /// Client connections, the shard's event loop and journal writes.
     Foreground,
-    /// What leaders send and followers take.
+    /// Sending records as a leader and appending them as a follower.
     Replication,
-    /// Reads for followers that are far behind.
+    /// Reads for followers that lag far behind the leader.
     CatchUp,
-    /// Draining the journal, checkpoints, retention: producers wait if these fall behind.
+    /// Journal draining, checkpoints and retention. Producers are blocked if this work falls behind.
     Background,
-    /// Compaction and scrub, for which nobody waits.
+    /// Log compaction and scrubbing, which no request waits for.
     Upkeep,
 }
 
 /// How a file is opened. All files are opened for direct I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Existing, for reading.
+    /// Opens an existing file read-only.
     Read,
-    /// Existing, for reading and writing.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// Made if absent, for reading and writing.
+    /// Opens a file for reading and writing, creating it if necessary.
     Create,
-    /// Made; it is an error (`AlreadyExists`) if there is one.
+    /// Creates a new file. Fails with `AlreadyExists` if the file exists.
     CreateNew,
 }
 
-/// What there is of a filesystem.
+/// Size and free space of a filesystem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The same for all paths on it.
+    /// Identifies the filesystem: equal for all paths on the same filesystem.
     pub id: u64,
-    /// Its size.
+    /// Total size of the filesystem in bytes.
     pub bytes: u64,
-    /// What is left of it for us.
+    /// Free bytes available to this process.
     pub bytes_available: u64,
-    /// How many more files it takes; `u64::MAX` if nothing but room bounds them.
+    /// Number of free inodes, or `u64::MAX` if only free space limits the number of files.
     pub files_available: u64,
 }
 
 /// One entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirEntry {
-    /// The name within its directory. Names that are not UTF-8 are not listed: none of ours is such.
+    /// The file name, without its directory. Names that are not valid UTF-8 are not listed; the broker never creates
+    /// any.
     pub name: String,
-    /// Whether it is a directory.
+    /// Whether the entry is a directory.
     pub is_dir: bool,
 }
 
-/// A core's handle to the world. Cheap to clone; stays on its core.
+/// A core's handle for I/O, time, randomness and spawning tasks. Cheap to clone, but cannot be sent to another core.
 #[derive(Clone)]
 pub struct Io(Backend, Arc<CoreStats>);
 
@@ -138,7 +141,7 @@ enum Backend {
     Sim(sim::SimIo),
 }
 
-/// Calls the backend's method of the same name.
+/// Dispatches a call to the active backend.
 macro_rules! backend {
     ($self:ident, $enum:ident, $io:ident => $call:expr) => {
         match &$self.0 {
@@ -168,38 +171,39 @@ impl Io {
         backend!(self, Backend, io => io.core())
     }
 
-    /// What this core counts. Any thread may read it.
+    /// Returns this core's metrics, which any thread may read.
     pub fn stats(&self) -> &Arc<CoreStats> {
         &self.1
     }
 
-    /// The monotonic clock. The only clock that the engine's decisions may use.
+    /// Reads the monotonic clock. This is the only clock that the engine may base decisions on.
     pub fn now(&self) -> Instant {
         backend!(self, Backend, io => io.now())
     }
 
-    /// The wall clock in milliseconds since 1970; it may jump either way. For timestamps alone.
+    /// Returns the Unix time in milliseconds. The wall clock can jump in either direction, so use it only for
+    /// timestamps.
     pub fn wall_clock_ms(&self) -> i64 {
         backend!(self, Backend, io => io.wall_clock_ms())
     }
 
-    /// As [`Io::wall_clock_ms`], in whole seconds, rounded up; at least 1.
+    /// Returns [`Io::wall_clock_ms`] rounded up to seconds. The result is at least 1.
     pub(crate) fn wall_clock_s(&self) -> u32 {
         seconds(self.wall_clock_ms())
     }
 
-    /// 64 random bits: unpredictable in production, from the seed in simulation.
+    /// Returns 64 random bits: unpredictable in production, derived from the seed in simulation.
     pub fn random_u64(&self) -> u64 {
         backend!(self, Backend, io => io.random_u64())
     }
 
-    /// Completes `duration` from now, never earlier.
+    /// Sleeps for at least `duration`.
     pub async fn sleep(&self, duration: Duration) {
         backend!(self, Backend, io => io.sleep(duration).await)
     }
 
-    /// Completes at `deadline`, or when that has passed, once the core's other ready tasks have run: who waits for one
-    /// deadline after another never holds the core.
+    /// Sleeps until `deadline`. If the deadline has passed, yields instead, so that a loop over deadlines cannot starve
+    /// other tasks.
     pub async fn sleep_until(&self, deadline: Instant) {
         let remaining = deadline.since(self.now());
         match remaining.is_zero() {
@@ -208,19 +212,19 @@ impl Io {
         }
     }
 
-    /// Runs `future` on this core, detached, in its class.
+    /// Spawns `future` as a detached task on this core, in scheduling class `class`.
     pub fn spawn(&self, class: Class, future: impl Future<Output = ()> + 'static) {
         // Boxing lets all tasks share one instance of the executor's generic task code.
         let future: LocalFuture<'static, ()> = Box::pin(future);
         backend!(self, Backend, io => io.spawn(class, future))
     }
 
-    /// Lets the core's other ready tasks run before this one goes on.
+    /// Yields to the other runnable tasks on this core.
     pub async fn yield_now(&self) {
         backend!(self, Backend, io => io.yield_now().await)
     }
 
-    /// Tells the simulation what this task does in its turn; see [`Pace`].
+    /// Reports to the simulator the cost of work done in the current time slice; see [`YieldBudget`].
     fn note_work(&self, cost: usize) {
         match &self.0 {
             Backend::Uring(_) => _ = cost,
@@ -229,13 +233,13 @@ impl Io {
         }
     }
 
-    /// Completes when the process has been asked to stop (SIGTERM or SIGINT). Waited for on one core.
+    /// Waits until the process receives SIGTERM or SIGINT. Only one core should wait for this.
     pub async fn terminated(&self) {
         backend!(self, Backend, io => io.terminated().await)
     }
 
-    /// Opens a file for direct I/O. A made file is on stable storage only after [`File::sync`] and
-    /// [`Io::sync_dir`] of its directory.
+    /// Opens a file for direct I/O. A newly created file is durable only after [`File::sync`] and an [`Io::sync_dir`]
+    /// of its directory.
     pub async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
         let open = async || match &self.0 {
             Backend::Uring(io) => io.open(path, mode).await.map(FileBackend::Uring),
@@ -245,7 +249,7 @@ impl Io {
         uninterrupted(open).await.map(File)
     }
 
-    /// Makes a directory (mode 0700); `AlreadyExists` if there is one.
+    /// Creates a directory with mode 0700. Fails with `AlreadyExists` if it exists.
     pub async fn create_dir(&self, path: &Path) -> io::Result<()> {
         uninterrupted(async || backend!(self, Backend, io => io.create_dir(path).await)).await
     }
@@ -277,12 +281,12 @@ impl Io {
         backend!(self, Backend, io => io.sync_dir(path).await)
     }
 
-    /// What there is of the filesystem that holds `path`.
+    /// Returns the size and free space of the filesystem that contains `path`.
     pub async fn disk_space(&self, path: &Path) -> io::Result<DiskSpace> {
         backend!(self, Backend, io => io.disk_space(path).await)
     }
 
-    /// Listens on `address`; port 0 takes a free one.
+    /// Listens on `address`. Port 0 selects a free port.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         Ok(Listener(match &self.0 {
             Backend::Uring(io) => ListenerBackend::Uring(io.listen(address).await?),
@@ -300,10 +304,10 @@ impl Io {
         }))
     }
 
-    /// The addresses of `HOST:PORT`, as they are now. In simulation no host has a name.
+    /// Resolves `HOST:PORT` to its current socket addresses. The simulator accepts only IP addresses.
     ///
     /// # Errors
-    /// If the name is not known, or nobody can tell now.
+    /// Fails if the host name is unknown or the resolver is unavailable.
     pub async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         match (address.parse(), &self.0) {
             (Ok(address), _) => Ok(vec![address]),
@@ -313,25 +317,26 @@ impl Io {
         }
     }
 
-    /// Takes over a connection that another core detached.
+    /// Attaches a connection that another core has detached to this core.
     ///
     /// # Panics
-    /// If it comes from another backend.
+    /// Panics if the stream was created by a different backend.
     pub fn adopt(&self, stream: DetachedStream) -> Stream {
         let socket = Socket(match (&self.0, stream.0) {
             (Backend::Uring(io), DetachedBackend::Uring(stream)) => StreamBackend::Uring(io.adopt(stream)),
             #[cfg(feature = "sim")]
             (Backend::Sim(io), DetachedBackend::Sim(stream)) => StreamBackend::Sim(io.adopt(stream)),
             #[cfg(feature = "sim")]
-            _ => unreachable!("a stream is adopted by the backend that made it"),
+            _ => unreachable!("a stream must be adopted by the backend that created it"),
         });
         Stream { socket, tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))) }
     }
 
-    /// What `work` gives, which may block: it has a thread of its own, but in simulation. For what is rare, and no part of the log.
+    /// Runs the blocking function `work` on a new thread (inline in simulation) and returns its result. Intended for
+    /// rare operations that do not involve the log.
     ///
     /// # Errors
-    /// If there is no thread to be had.
+    /// Fails if the thread cannot be spawned.
     pub async fn beside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match &self.0 {
             Backend::Uring(_) => uring::beside(self, work).await,
@@ -340,13 +345,13 @@ impl Io {
         }
     }
 
-    /// Puts the message that `letterbox` was given by this core within reach of core `to`.
+    /// Delivers to core `to` the message that this core has staged in `inbox`.
     fn deliver(&self, to: usize, letterbox: std::sync::Arc<dyn mailbox::Letterbox>) {
         backend!(self, Backend, io => io.deliver(to, letterbox))
     }
 }
 
-/// An open file. Clones share it; it is closed with the last one.
+/// An open file. Clones share the descriptor, which is closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct File(FileBackend);
 
@@ -357,16 +362,16 @@ enum FileBackend {
     Sim(sim::SimFile),
 }
 
-/// How often a block that cannot be read is asked for again, and how long after.
+/// Number of times the read of an unreadable block is retried, `READ_RETRY_PAUSE` apart.
 const READ_RETRIES: usize = 3;
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Whether an operation that failed in this way is simply done again.
+/// Returns true if the operation should simply be retried (EINTR or EAGAIN).
 fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
 }
 
-/// Does `work` again as long as it was interrupted, or refused for the moment, before it did anything.
+/// Runs `work`, retrying for as long as it fails with EINTR or EAGAIN. Such failures have no side effects.
 async fn uninterrupted<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match work().await {
@@ -376,17 +381,18 @@ async fn uninterrupted<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T
     }
 }
 
-/// A longer read first asks how long its file is: its length may come from another file, and costs that much memory.
+/// Larger reads are first clamped to the file's length. The requested length may have been read from another file, and
+/// determines how much memory is allocated.
 const BELIEVED_READ_BYTES: usize = 8 << 20;
 
 impl File {
-    /// Reads `len` bytes (whole blocks) at `position` (a whole block). Shorter only at the file's end.
+    /// Reads `len` bytes at `position`; both must be block-aligned. Returns fewer bytes only at the end of the file.
     pub async fn read_at(&self, position: u64, len: usize) -> io::Result<Buffer> {
         assert_aligned(position, len);
         let len = if len > BELIEVED_READ_BYTES { len.min(self.blocks_from(position).await?.max(BLOCK)) } else { len };
         let mut whole = self.read_blocks(position, len).await?;
         while whole.len() < len {
-            // A short read may end inside a block; direct I/O goes on from that block's start.
+            // A short read may end inside a block. Direct I/O must resume at the start of that block.
             let done = buffer::round_down(whole.len());
             let more = self.read_blocks(position + done as u64, len - done).await?;
             if done + more.len() <= whole.len() {
@@ -402,8 +408,8 @@ impl File {
         Ok(whole)
     }
 
-    /// As [`File::read_at`], but what cannot be read comes back as zeros, block by block, with the positions of these
-    /// blocks. A block counts as unreadable when several tries have failed: an error may pass.
+    /// Like [`File::read_at`], but fills unreadable blocks with zeros and also returns their positions. Errors can be
+    /// temporary, so a block counts as unreadable only after several attempts.
     pub(crate) async fn read_around_faults(
         &self,
         io: &Io,
@@ -421,7 +427,7 @@ impl File {
             match self.read_patiently(io, block).await {
                 Ok(bytes) => whole.extend_from_slice(&bytes),
                 Err(error) if fault::DiskFault::is_of_file(&error) => {
-                    tracing::error!(block, "a block cannot be read: {error}");
+                    tracing::error!(block, "cannot read a disk block despite retries: {error}");
                     unreadable.push(block);
                     whole.extend_from_slice(&[0; BLOCK]);
                 }
@@ -431,7 +437,7 @@ impl File {
         Ok((whole, unreadable))
     }
 
-    /// Bytes of the blocks that the file has from there on.
+    /// Returns the number of bytes from `position` to the end of the file, rounded up to whole blocks.
     async fn blocks_from(&self, position: u64) -> io::Result<usize> {
         Ok(buffer::round_up(self.len().await?.saturating_sub(position) as usize))
     }
@@ -455,7 +461,7 @@ impl File {
             let (result, mut buffer) = backend!(self, FileBackend, file => file.read_once(position, buffer).await);
             match result {
                 Ok(read) => {
-                    assert!(read <= len, "a read returns no more than was asked for");
+                    assert!(read <= len, "a read must not return more bytes than requested");
                     buffer.set_len(read);
                     return Ok(buffer);
                 }
@@ -465,31 +471,31 @@ impl File {
         }
     }
 
-    /// Writes all of `bytes` (whole blocks, in aligned memory) at `position` (a whole block).
+    /// Writes all of `bytes` at `position`. The position, length and memory address must be block-aligned.
     pub async fn write_at(&self, position: u64, bytes: Bytes) -> io::Result<()> {
         self.write_all(position, bytes, false).await
     }
 
-    /// As [`File::write_at`], and complete only when the bytes are on stable storage (RWF_DSYNC).
+    /// Like [`File::write_at`], but completes only when the data is on stable storage (RWF_DSYNC).
     pub async fn write_durable_at(&self, position: u64, bytes: Bytes) -> io::Result<()> {
         self.write_all(position, bytes, true).await.map_err(fault::of_durable_write)
     }
 
-    /// As [`File::write_durable_at`], but a lack is waited out: the same bytes are written and flushed again, all of them. For
-    /// what nothing can go on without; meanwhile nothing is acknowledged.
+    /// Like [`File::write_durable_at`], but retries the whole write and flush for as long as it fails from resource
+    /// exhaustion. For writes that the broker cannot proceed without; nothing is acknowledged in the meantime.
     pub(crate) async fn write_durable_despite_lacks(&self, io: &Io, position: u64, bytes: Bytes) -> io::Result<()> {
         fault::despite_lacks(io, "a durable write", async || self.write_durable_at(position, bytes.clone()).await).await
     }
 
     async fn write_all(&self, mut position: u64, mut bytes: Bytes, durable: bool) -> io::Result<()> {
         assert_aligned(position, bytes.len());
-        assert_eq!(bytes.as_ptr() as usize % BLOCK, 0, "direct I/O writes from aligned memory");
+        assert_eq!(bytes.as_ptr() as usize % BLOCK, 0, "direct I/O requires block-aligned memory");
         while !bytes.is_empty() {
             match backend!(self, FileBackend, file => file.write_once(position, bytes.clone(), durable).await) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                // The rest starts at a block again: what a short write left of its last block is rewritten.
+                // Resume at a block boundary, rewriting the partial last block of a short write.
                 Ok(written) => {
-                    assert!(written <= bytes.len(), "a write takes no more than it was given");
+                    assert!(written <= bytes.len(), "a write must not report more bytes than were submitted");
                     let whole = if written == bytes.len() { written } else { buffer::round_down(written) };
                     position += whole as u64;
                     bytes.advance(whole);
@@ -501,8 +507,8 @@ impl File {
         Ok(())
     }
 
-    /// Makes all completed writes of the file durable (fdatasync). An error voids them for good: whoever
-    /// sees one must not call this again and believe a later success.
+    /// Makes all completed writes to the file durable (fdatasync). After an error those writes must be considered lost:
+    /// the caller must not retry and trust a later success.
     pub async fn sync(&self) -> io::Result<()> {
         backend!(self, FileBackend, file => file.sync().await).map_err(fault::of_flush)
     }
@@ -512,7 +518,7 @@ impl File {
         uninterrupted(async || backend!(self, FileBackend, file => file.allocate(position, len).await)).await
     }
 
-    /// Cuts or extends the file to exactly `len` bytes.
+    /// Truncates or extends the file to exactly `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         uninterrupted(async || backend!(self, FileBackend, file => file.truncate(len).await)).await
     }
@@ -522,25 +528,26 @@ impl File {
         backend!(self, FileBackend, file => file.len().await)
     }
 
-    /// When the file was written last, in seconds since 1970, by the wall clock.
+    /// Returns the file's modification time, in seconds since the Unix epoch.
     pub(crate) async fn modified_s(&self) -> io::Result<u32> {
         backend!(self, FileBackend, file => file.modified_ms().await).map(seconds)
     }
 
-    /// Whether the file still has a name; true if it cannot be asked.
+    /// Returns false if the file has been unlinked. Returns true if the check itself fails.
     pub fn has_name(&self) -> bool {
         backend!(self, FileBackend, file => file.has_name())
     }
 
-    /// Takes the exclusive lock (flock) that lives as long as this open file; false if another holds it.
+    /// Tries to take an exclusive lock (flock), which is held until the file is closed. Returns false if the file is
+    /// already locked.
     pub fn try_lock(&self) -> io::Result<bool> {
         backend!(self, FileBackend, file => file.try_lock())
     }
 }
 
 fn assert_aligned(position: u64, len: usize) {
-    assert_eq!(position % BLOCK as u64, 0, "direct I/O starts at a block");
-    assert_eq!(len % BLOCK, 0, "direct I/O moves whole blocks");
+    assert_eq!(position % BLOCK as u64, 0, "direct I/O requires a block-aligned position");
+    assert_eq!(len % BLOCK, 0, "direct I/O requires a length in whole blocks");
 }
 
 /// A listening socket.
@@ -553,7 +560,7 @@ enum ListenerBackend {
 }
 
 impl Listener {
-    /// The next connection and its peer's address.
+    /// Accepts the next connection and returns it with the peer's address.
     pub async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         match &self.0 {
             ListenerBackend::Uring(listener) => {
@@ -568,20 +575,20 @@ impl Listener {
         }
     }
 
-    /// The address that it listens on.
+    /// Returns the address that the listener is bound to.
     pub fn local_address(&self) -> SocketAddr {
         backend!(self, ListenerBackend, listener => listener.local_address())
     }
 }
 
-/// A connection: a byte stream each way. Clones share it; it is closed with the last one.
+/// A TCP connection, optionally with TLS. Clones share the socket, which is closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Stream {
     socket: Socket,
     tls: Option<Rc<tls::Session>>,
 }
 
-/// A connection below TLS.
+/// The raw TCP socket underneath the TLS layer.
 #[derive(Clone)]
 struct Socket(StreamBackend);
 
@@ -592,7 +599,7 @@ enum StreamBackend {
     Sim(sim::SimStream),
 }
 
-/// A connection on its way from one core to another.
+/// A connection that is being moved from one core to another.
 pub struct DetachedStream(DetachedBackend, Option<Box<(rustls::Connection, BytesMut)>>);
 
 enum DetachedBackend {
@@ -606,61 +613,63 @@ impl Stream {
         Stream { socket: Socket(backend), tls: None }
     }
 
-    /// The same connection under TLS. [`Stream::handshake`] comes before any read or write.
+    /// Enables TLS on the connection. Call [`Stream::handshake`] before any read or write.
     ///
     /// # Panics
-    /// If it is under TLS already.
+    /// Panics if TLS is already enabled.
     pub fn with_tls(self, end: impl Into<rustls::Connection>) -> Stream {
-        assert!(self.tls.is_none(), "a connection has one session");
+        assert!(self.tls.is_none(), "TLS is already enabled on this connection");
         Stream { tls: Some(Rc::new(tls::Session::new(end.into()))), ..self }
     }
 
-    /// Whether it is under TLS.
+    /// Returns true if the connection uses TLS.
     pub fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
-    /// Completes when both ends have agreed on keys; without TLS at once.
+    /// Performs the TLS handshake. Returns immediately on a plaintext connection.
     ///
     /// # Errors
-    /// `InvalidData` with the error of rustls if they do not, after the peer was told.
+    /// If the handshake fails, sends an alert to the peer and returns `InvalidData` with the rustls error.
     pub async fn handshake(&self) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         Box::pin(tls.handshake(&self.socket, None)).await
     }
 
-    /// The same with a stranger, whose hello is answered out of `ration`: that takes a signature and an exchange of keys.
+    /// Performs the TLS handshake with an unauthenticated peer. The CPU time for processing its `ClientHello` (a
+    /// signature and a key exchange) is charged to `cpu_budget`.
     ///
     /// # Errors
-    /// As [`Stream::handshake`].
+    /// Same as [`Stream::handshake`].
     pub async fn handshake_by(&self, ration: &Ration) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         Box::pin(tls.handshake(&self.socket, Some(ration))).await
     }
 
-    /// The certificates that the peer has shown in the handshake. It has proved the first to be its own.
+    /// Returns the certificate chain that the peer presented. The handshake proved that the peer holds the key of the
+    /// first certificate.
     pub fn peer_certificates(&self) -> Vec<CertificateDer<'static>> {
         self.tls.as_ref().and_then(|tls| tls.with(|tls| tls.peer_certificates().map(<[_]>::to_vec))).unwrap_or_default()
     }
 
-    /// Reads what has arrived into the spare capacity of `buffer`, which it extends; 0 bytes mean that the
-    /// peer has closed. The buffer comes back whatever happens.
+    /// Appends received data to `buffer`, up to its spare capacity. A result of 0 means that the peer has closed the
+    /// connection. The buffer is returned even on error.
     ///
     /// # Panics
-    /// If the buffer has no spare capacity.
+    /// Panics if the buffer has no spare capacity.
     pub async fn read(&self, buffer: BytesMut) -> (io::Result<usize>, BytesMut) {
         self.read_up_to(buffer, usize::MAX).await
     }
 
-    /// As [`Stream::read`], but `most` bytes at most.
+    /// Like [`Stream::read`], but reads at most `max` bytes.
     ///
     /// # Panics
-    /// If the buffer has no spare capacity, or `most` is 0.
+    /// Panics if the buffer has no spare capacity or `max` is 0.
     pub async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
-        assert!(buffer.capacity() > buffer.len() && most > 0, "a read needs room");
+        assert!(buffer.capacity() > buffer.len() && most > 0, "a read requires spare buffer capacity and a nonzero limit");
         match &self.tls {
             None => self.socket.read_up_to(buffer, most).await,
-            // In a box, or a connection without TLS would have to have the room.
+            // Boxed, so that plaintext connections do not pay for the size of the TLS future.
             Some(tls) => (Box::pin(tls.read(&self.socket, &mut buffer, most)).await, buffer),
         }
     }
@@ -673,37 +682,38 @@ impl Stream {
         }
     }
 
-    /// Tells the peer that nothing more is written, if there is TLS, which has a word for that.
+    /// Sends the TLS `close_notify` alert. Does nothing on a plaintext connection.
     pub async fn say_goodbye(&self) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
         Box::pin(tls.say_goodbye(&self.socket)).await
     }
 
-    /// Ends both directions; reads and writes under way complete.
+    /// Shuts down both directions of the connection, which makes pending reads and writes complete.
     pub fn shutdown(&self) {
         let socket = &self.socket;
         backend!(socket, StreamBackend, stream => stream.shutdown())
     }
 
-    /// Whether the peer has ended its side or is gone, also while what it sent before is unread. Costs a system call.
+    /// Returns true if the peer has closed or reset the connection, even if received data is still unread. Costs a
+    /// system call.
     pub fn peer_has_ended(&self) -> bool {
         self.socket.peer_has_ended()
     }
 
-    /// How many bytes have come that nobody has read; under TLS no fewer.
+    /// Returns the number of bytes received but not yet read. With TLS this is an upper bound.
     pub fn unread_bytes(&self) -> usize {
         let (socket, of_session) = (&self.socket, self.tls.as_ref().map_or(0, |tls| tls.unread_bytes()));
         backend!(socket, StreamBackend, stream => stream.unread_bytes()) + of_session
     }
 
-    /// Gives the connection up to another core; `None` if clones of it are still in use.
+    /// Detaches the connection so that another core can adopt it. Returns `None` if other clones exist.
     pub fn detach(self) -> Option<DetachedStream> {
         let socket = match self.socket.0 {
             StreamBackend::Uring(stream) => DetachedBackend::Uring(stream.detach()?),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
         };
-        let session = self.tls.map(|tls| Rc::into_inner(tls).expect("who has the session has the socket"));
+        let session = self.tls.map(|tls| Rc::into_inner(tls).expect("the sole owner of a socket must also be the sole owner of its TLS session"));
         Some(DetachedStream(socket, session.map(|session| Box::new(session.into_parts()))))
     }
 }
@@ -724,7 +734,8 @@ impl Socket {
         }
     }
 
-    /// Writes as much as the system takes without a wait; gives how much. An error is left for the next write to find.
+    /// Writes as much as possible without blocking and returns the byte count. Errors are left for the next write to
+    /// report.
     fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
         match &self.0 {
             StreamBackend::Uring(stream) => stream.write_at_once(slices),
@@ -733,12 +744,12 @@ impl Socket {
         }
     }
 
-    /// As [`Io::yield_now`], after [`Socket::write_at_once`] has taken all.
+    /// Yields like [`Io::yield_now`]. Called after [`Socket::try_write`] has written all data.
     async fn yield_now(&self) {
         match &self.0 {
             StreamBackend::Uring(_) => uring::yield_now().await,
             #[cfg(feature = "sim")]
-            StreamBackend::Sim(_) => unreachable!("it takes nothing at once"),
+            StreamBackend::Sim(_) => unreachable!("try_write never accepts data in simulation"),
         }
     }
 

@@ -1,8 +1,9 @@
-//! Long work in short turns.
+//! Cooperative yielding for long-running work.
 //!
-//! Whoever works through what a client sent, an item or some bytes at a time, says what it costs; after each
-//! [`TURN`] the core's other tasks run first. The invariant: between two such pauses no more is done than a turn and
-//! the last item.
+//! A task that processes client input reports the cost of each item or chunk of bytes. Whenever it has used up a
+//! [`TIME_SLICE`], it yields to the other tasks on the core.
+//!
+//! Invariant: the work between two yields is at most one time slice plus one item.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,21 +11,23 @@ use std::time::Duration;
 use super::local::Line;
 use super::{Instant, Io};
 
-/// The cost of one turn. A cost of one is about a microsecond: an item that is looked up and answered, or
-/// [`BYTES_PER_COST`]. So others wait about a millisecond, which is little beside a flush, and the pauses cost nothing
-/// beside the work.
+/// The length of a time slice, in cost units. One unit is about a microsecond: handling one item, or [`BYTES_PER_COST`]
+/// bytes. Other tasks therefore wait about a millisecond, which is short compared to a flush, while the overhead of
+/// yielding stays negligible.
 pub const TURN: usize = 1000;
 
-/// So many bytes of records are checked or decompressed for a cost of one.
+/// Bytes of records that can be validated or decompressed per cost unit (about a microsecond).
 pub const BYTES_PER_COST: usize = 512;
 
-/// So many bytes are copied for a cost of one.
+/// Bytes that can be copied per cost unit (about a microsecond).
 pub const BYTES_COPIED_PER_COST: usize = 4096;
 
-/// How much longer others have the core than long pieces of work take: several clients may want some at the same time.
+/// After an overlong step, a task sleeps for this multiple of the step's duration. The factor allows for several
+/// clients requesting such work at once.
 const OTHERS_SHARE: u32 = 4;
 
-/// How far a task is in its turn. The default never pauses: for work that nobody waits for, and for tests.
+/// Tracks how much of its time slice a task has used, and yields when the slice is exhausted. The default value never
+/// yields; it is meant for tests and for work that delays no other task.
 #[derive(Default)]
 pub struct Pace {
     io: Option<Io>,
@@ -33,17 +36,18 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// At the start of a turn of a task on this core.
+    /// Creates a budget with a full time slice.
     pub fn new(io: &Io) -> Pace {
         Pace { io: Some(io.clone()), turn: TURN, spent: Cell::new(0) }
     }
 
-    /// The same with turns of a tenth, for work that lasts for minutes: a request meets one of its turns at each hop.
+    /// Creates a budget with a tenth of the normal time slice. For work that runs for minutes, which delays a request
+    /// by one slice each time the request is scheduled.
     pub(crate) fn short(io: &Io) -> Pace {
         Pace { turn: TURN / 10, ..Pace::new(io) }
     }
 
-    /// Makes something of each item, at a cost of one each.
+    /// Maps `items` to a vector, spending one cost unit per item.
     pub async fn map<T, U>(&self, items: impl IntoIterator<Item = T>, mut make: impl FnMut(T) -> U) -> Vec<U> {
         let items = items.into_iter();
         let mut made = Vec::with_capacity(items.size_hint().0);
@@ -54,7 +58,7 @@ impl Pace {
         made
     }
 
-    /// Notes what is about to be done; lets the core's other tasks run first if the turn is over.
+    /// Charges `cost` for work that is about to be done. Yields first if the time slice is exhausted.
     pub async fn spend(&self, cost: usize) {
         let spent = self.spent.get() + cost;
         let Some(io) = &self.io else { return };
@@ -72,7 +76,7 @@ impl Pace {
     }
 }
 
-/// A [`Pace`] for work that takes as long as a client wants it to: each piece is measured, and all together have an end.
+/// A [`YieldBudget`] for work whose duration a client controls. Each step is timed, and the total time is limited.
 pub struct MeasuredPace {
     io: Io,
     pace: Pace,
@@ -81,19 +85,21 @@ pub struct MeasuredPace {
 }
 
 impl MeasuredPace {
-    /// The first piece begins now; all may take `most`.
+    /// Creates a budget that allows `max` time in total, and starts timing the first step.
     pub fn new(io: &Io, most: Duration) -> MeasuredPace {
         MeasuredPace { io: io.clone(), pace: Pace::new(io), began: io.now(), left: most }
     }
 
-    /// Something else was waited for: the next piece begins now.
+    /// Restarts the step timer, so that time spent waiting for something else is not charged.
     pub fn rest(&mut self) {
         self.began = self.io.now();
     }
 
-    /// A piece is done, and the next one begins when this returns: the core's other tasks run first if the turn is over.
-    /// After a piece that was longer than a turn they have the core for themselves for a while: most requests take many turns,
-    /// and would wait for a piece before each. False if there is no time left for it.
+    /// Ends the current step and starts the next, yielding if the time slice is exhausted. Returns false once the total
+    /// time limit is used up.
+    ///
+    /// After a step longer than a time slice, sleeps instead of yielding. Most requests are scheduled many times and
+    /// would otherwise wait for one long step each time.
     pub async fn next(&mut self) -> bool {
         let took = self.io.now().since(self.began);
         self.left = self.left.saturating_sub(took);
@@ -106,10 +112,10 @@ impl MeasuredPace {
     }
 }
 
-/// A third of a core for pieces of work that strangers ask for, and that cannot be cut into turns.
+/// Limits uninterruptible work for unauthenticated peers (TLS handshakes) to a third of a core.
 ///
-/// They are done one at a time, in the order of their coming, with a rest after each. So a request meets one of them now and then, and
-/// not all that have arrived together at each of its hops.
+/// Jobs run one at a time in arrival order, with a pause after each. A request is therefore delayed by one job
+/// occasionally, rather than by a whole burst each time it is scheduled.
 pub struct Ration {
     io: Io,
     line: Line,
@@ -117,12 +123,12 @@ pub struct Ration {
 }
 
 impl Ration {
-    /// One of this core.
+    /// Creates a CPU budget for the core of `io`.
     pub fn new(io: &Io) -> Ration {
         Ration { io: io.clone(), line: Line::default(), rested_at: Cell::default() }
     }
 
-    /// What `piece` gives, when its time has come.
+    /// Runs `job` as soon as the budget allows, and returns its result.
     pub(super) async fn spend<T>(&self, piece: impl FnOnce() -> T) -> T {
         let _turn = self.line.turn().await;
         self.io.sleep_until(self.rested_at.get()).await;

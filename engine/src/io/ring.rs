@@ -1,11 +1,14 @@
-//! One core's io_uring: submissions, completions, and the memory that the kernel works on in between.
+//! A core's io_uring: submission, completion, and ownership of the memory that the kernel accesses in between.
 //!
-//! The invariant: what an operation points to is owned by its slot from the moment it is queued until its
-//! completion has been reaped, whether or not anyone still waits for it. The number of operations in the
-//! kernel never exceeds the completion queue's entries; what goes beyond waits in a backlog. Those that wait for a peer,
-//! perhaps for ever, leave places for the others.
-//! This file does not know tasks, executors or files' meaning. It is also where the few other system calls
-//! without a safe binding live ([`system`]).
+//! Invariants:
+//! - An operation's slot owns all memory that the operation points to, from queueing until its completion is reaped,
+//!   even if its future is dropped.
+//! - The number of operations in the kernel never exceeds the size of the completion queue. The excess waits in a
+//!   backlog.
+//! - Network operations, which may wait for a peer indefinitely, always leave capacity for other operations.
+//!
+//! This module knows nothing about tasks, executors or file contents. [`system`] wraps the few other system calls that
+//! have no safe binding.
 
 #![allow(unsafe_code)]
 
@@ -28,24 +31,24 @@ use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 
 use op::{Kind, Op};
 
-/// `user_data` of completions that concern nobody: cancellations and changes of the timer.
+/// The `user_data` of completions that are ignored: cancellations and timer updates.
 const IGNORED: u64 = u64::MAX;
-/// `user_data` of the one timer.
+/// The `user_data` of the ring's single timer.
 const TIMER: u64 = u64::MAX - 1;
-/// Places in the completion queue that only cancellations and the timer may use, so that operations that
-/// wait for a peer cannot keep their own cancellation out.
+/// Completion queue entries reserved for cancellations and the timer, so that pending network operations cannot block
+/// their own cancellation.
 const CONTROL_PLACES: usize = 64;
-/// Most kernel worker threads of one ring for work that ends by itself, and for work that may not.
+/// Maximum number of kernel worker threads per ring, for bounded and for unbounded work.
 const WORKERS: [u32; 2] = [8, 16];
 
 enum Slot {
     Free,
-    /// Queued or in the kernel; `waker` is of the task that waits.
+    /// The operation is queued or in flight. `waker` wakes the task that awaits it.
     Waiting {
         op: Op,
         waker: Option<Waker>,
     },
-    /// Queued or in the kernel, its future dropped; the completion frees it.
+    /// The operation is queued or in flight, but its future was dropped. The slot is freed on completion.
     Abandoned(Op),
     Done {
         op: Op,
@@ -58,7 +61,7 @@ struct Inner {
     truncates: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
-    /// By [`Kind`].
+    /// Backlog and in-flight count for each [`Kind`] of operation.
     kinds: [OfKind; 3],
     control: VecDeque<squeue::Entry>,
     /// Submissions handed to the queue and not yet completed.
@@ -66,24 +69,24 @@ struct Inner {
     timespec: Box<Timespec>,
     /// The monotonic time in nanoseconds at which the timer fires.
     armed: Option<u64>,
-    /// Wakers of completed operations, kept to save its allocation.
+    /// Wakers of completed operations. Stored here to reuse the allocation.
     woken: Vec<Waker>,
     #[cfg(feature = "faults")]
     faults: faults::Faults,
-    /// Completions held back: when each is due, its slot and its result.
+    /// Completions delayed by fault injection, as (due time, slot, result).
     #[cfg(feature = "faults")]
     held: Vec<(u64, usize, i32)>,
 }
 
-/// The operations of one kind.
+/// The backlog and in-flight limit for one kind of operation.
 struct OfKind {
-    /// Submissions for which there was no room, oldest first.
+    /// Submissions that are waiting for ring capacity, oldest first.
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
     most: usize,
 }
 
-/// How many operations of a kind may be under way in a ring of so many completions.
+/// Returns the in-flight limit for `kind`, given a completion queue with `completions` entries.
 fn most_in_flight(kind: Kind, completions: usize) -> usize {
     let places = completions.saturating_sub(CONTROL_PLACES);
     match kind {
@@ -93,14 +96,14 @@ fn most_in_flight(kind: Kind, completions: usize) -> usize {
     }
 }
 
-/// What one [`Ring::turn`] found.
+/// The result of one [`Ring::drive`] call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Turn {
-    /// Submissions that the kernel took.
+    /// Number of submissions that the kernel accepted.
     pub(super) submitted: usize,
-    /// Completions reaped.
+    /// Number of completions reaped.
     pub(super) completed: usize,
-    /// Submissions are left that the kernel would not take now.
+    /// Whether submissions remain that the kernel has not yet accepted.
     pub(super) unsubmitted: bool,
 }
 
@@ -109,10 +112,10 @@ pub(super) struct Turn {
 pub(super) struct Ring(Rc<RefCell<Option<Inner>>>);
 
 impl Ring {
-    /// A ring of this thread whose kernel workers run on `cpu`.
+    /// Creates a ring for the current thread, with its kernel workers pinned to `cpu`.
     ///
     /// # Errors
-    /// The kernel's: ENOSYS and EPERM when io_uring is forbidden, EINVAL when the kernel is too old.
+    /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old.
     pub(super) fn new(entries: u32, completions: u32, cpu: Option<usize>) -> io::Result<Ring> {
         let ring: IoUring = IoUring::builder()
             .setup_single_issuer()
@@ -154,12 +157,13 @@ impl Ring {
         })))))
     }
 
-    /// Whether the kernel takes [`Op::Truncate`], as Linux does from 6.9 on.
+    /// Returns true if the kernel supports [`Op::Truncate`] (Linux 6.9 or later).
     pub(super) fn truncates(&self) -> bool {
         self.0.borrow().as_ref().is_some_and(|inner| inner.truncates)
     }
 
-    /// Queues `op`; its future gives it back with the kernel's result. Submitted by the next turn.
+    /// Queues `op` for submission by the next `drive` call. The returned future yields the kernel's result together
+    /// with `op`.
     pub(super) fn start(&self, op: Op) -> Operation {
         let mut inner = self.0.borrow_mut();
         let state = match inner.as_mut() {
@@ -169,15 +173,15 @@ impl Ring {
         Operation { ring: self.clone(), state }
     }
 
-    /// Submits what is queued, reaps what is complete and wakes who waits for it. Enters the kernel only
-    /// when there is reason to, or when `enter` says so.
+    /// Submits queued operations, reaps completions and wakes the waiting tasks. Enters the kernel only if there is
+    /// work to do or `enter` is set.
     pub(super) fn turn(&self, enter: bool) -> Turn {
         let (turn, mut woken) = {
             let mut inner = self.0.borrow_mut();
             let Some(inner) = inner.as_mut() else { return Turn::default() };
             (inner.turn(enter), std::mem::take(&mut inner.woken))
         };
-        // Woken outside of the borrow: a waker may drop a task, and that task's operations.
+        // Wake outside the borrow, because a waker may drop a task and with it that task's operations.
         woken.drain(..).for_each(Waker::wake);
         if let Some(inner) = self.0.borrow_mut().as_mut() {
             inner.woken = woken;
@@ -185,26 +189,26 @@ impl Ring {
         turn
     }
 
-    /// Blocks the thread until a completion arrives. There must be an operation that will have one.
+    /// Blocks the thread until a completion arrives. At least one operation must be in flight.
     pub(super) fn wait(&self) {
         if let Some(inner) = self.0.borrow_mut().as_mut() {
-            assert!(inner.in_flight > 0, "a core that sleeps can be woken");
+            assert!(inner.in_flight > 0, "a sleeping core needs an operation in flight to wake it");
             inner.wait();
         }
     }
 
-    /// Makes a completion arrive at monotonic time `deadline_ns`, or earlier.
+    /// Arms the timer so that a completion arrives no later than monotonic time `deadline_ns`.
     pub(super) fn arm_timer(&self, deadline_ns: u64) {
         if let Some(inner) = self.0.borrow_mut().as_mut() {
             inner.arm_timer(deadline_ns);
         }
     }
 
-    /// Cancels what waits for a peer, waits for every operation to complete, and frees the ring. Later
-    /// operations fail with ECANCELED.
+    /// Cancels network operations, waits for all operations to complete and frees the ring. Later operations fail with
+    /// ECANCELED.
     ///
     /// # Panics
-    /// If an operation has not completed after `patience_ns`: its memory cannot be freed.
+    /// Panics if an operation is still in flight after `timeout_ns`, because its memory cannot be freed.
     pub(super) fn close(&self, patience_ns: u64) {
         let deadline = system::monotonic_ns() + patience_ns;
         loop {
@@ -221,7 +225,7 @@ impl Ring {
             }
             self.turn(true);
             self.wait_briefly();
-            assert!(system::monotonic_ns() < deadline, "an operation does not complete; its memory cannot be freed");
+            assert!(system::monotonic_ns() < deadline, "an io_uring operation did not complete during shutdown, so its memory cannot be freed");
         }
         let closed = self.0.borrow_mut().take();
         drop(closed);
@@ -236,13 +240,13 @@ impl Ring {
         }
         let timeout = Timespec::new().nsec(10_000_000);
         let arguments = io_uring::types::SubmitArgs::new().timespec(&timeout);
-        // Its only outcomes are a completion, the timeout and a signal; the caller looks again in any case.
+        // The call ends with a completion, a timeout or a signal. The caller checks again in every case.
         let _ = inner.ring.submitter().submit_with_args(1, &arguments);
     }
 
     fn poll_slot(&self, index: usize, cx: &mut Context<'_>) -> Poll<(i32, Op)> {
         let mut inner = self.0.borrow_mut();
-        let inner = inner.as_mut().expect("a ring closes after its operations have completed");
+        let inner = inner.as_mut().expect("the ring must stay open until its operations have completed");
         match &mut inner.slots[index] {
             Slot::Waiting { waker, .. } => {
                 if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -251,18 +255,18 @@ impl Ring {
                 Poll::Pending
             }
             Slot::Done { .. } => {
-                let Slot::Done { op, result } = inner.take(index) else { unreachable!("matched above") };
+                let Slot::Done { op, result } = inner.take(index) else { unreachable!("the slot was just matched as Done") };
                 inner.free.push(index);
                 Poll::Ready((result, op))
             }
-            Slot::Free | Slot::Abandoned(_) => unreachable!("a slot outlives its future"),
+            Slot::Free | Slot::Abandoned(_) => unreachable!("an operation's slot must outlive its future"),
         }
     }
 
     fn abandon(&self, index: usize) {
         let leftover = {
             let mut inner = self.0.borrow_mut();
-            // A closed ring has completed and freed all.
+            // A closed ring has already completed and freed all operations.
             let Some(inner) = inner.as_mut() else { return };
             inner.abandon(index)
         };
@@ -277,11 +281,11 @@ impl Inner {
             self.slots.len() - 1
         });
         self.slots[index] = Slot::Waiting { op, waker: None };
-        let Slot::Waiting { op, .. } = &mut self.slots[index] else { unreachable!("just set") };
+        let Slot::Waiting { op, .. } = &mut self.slots[index] else { unreachable!("the slot was just set to Waiting") };
         #[cfg(feature = "faults")]
         self.faults.begin(op);
         let (kind, entry) = (op.kind() as usize, op.entry().user_data(index as u64));
-        // A cancellation that waits may be of the operation that had the slot before.
+        // Do not overtake a queued cancellation: it may target the previous operation in this slot.
         let overtakes = !self.control.is_empty() || !self.kinds[kind].backlog.is_empty();
         if overtakes || !self.push_of(kind, &entry) {
             self.kinds[kind].backlog.push_back(entry);
@@ -289,25 +293,25 @@ impl Inner {
         index
     }
 
-    /// Takes what is in the slot, which the caller then frees or fills.
+    /// Takes the slot's contents. The caller must then free or refill the slot.
     fn take(&mut self, index: usize) -> Slot {
         std::mem::replace(&mut self.slots[index], Slot::Free)
     }
 
-    /// Puts `entry` into the submission queue if that and, `spare` places aside, the completion queue have
-    /// room for it.
+    /// Pushes `entry` to the submission queue. Returns false if that queue is full, or if no more than `spare`
+    /// completion queue entries are free.
     fn push(&mut self, entry: &squeue::Entry, spare: usize) -> bool {
         if self.in_flight + spare >= self.ring.params().cq_entries() as usize {
             return false;
         }
-        // SAFETY: what the entry points to is owned by its slot until its completion has been reaped, or,
-        // for the timer, by `timespec`, which lives as long as the ring.
+        // SAFETY: the memory that the entry points to is owned by its slot until the completion is reaped. The timer's
+        // entry points to `timespec`, which is valid as long as the ring.
         let pushed = unsafe { self.ring.submission().push(entry) }.is_ok();
         self.in_flight += usize::from(pushed);
         pushed
     }
 
-    /// As [`Inner::push`], of an operation of that kind.
+    /// Like [`Inner::push`], but also enforces the in-flight limit of `kind`.
     fn push_of(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
         let pushed = self.kinds[kind].in_flight < self.kinds[kind].most && self.push(entry, CONTROL_PLACES);
         self.kinds[kind].in_flight += usize::from(pushed);
@@ -347,7 +351,7 @@ impl Inner {
             let reaped = self.reap();
             turn.submitted += submitted;
             turn.completed += reaped;
-            // A refusal ends with room for completions; a full queue, with room for the rest.
+            // Keep going if reaping let the kernel accept more, or if submitting freed queue entries for the backlog.
             let more = self.room_for_more() || self.kernel_has_completions();
             if (submitted == 0 && reaped == 0) || !more || (refused && reaped == 0) {
                 break;
@@ -357,7 +361,7 @@ impl Inner {
         turn
     }
 
-    /// Whether something waits in a backlog for which the queues now have a place.
+    /// Returns true if the ring now has capacity for a backlogged submission.
     fn room_for_more(&mut self) -> bool {
         let entries = self.ring.params().cq_entries() as usize;
         let control = !self.control.is_empty() && self.in_flight < entries;
@@ -370,15 +374,15 @@ impl Inner {
         submission.taskrun() || submission.cq_overflow()
     }
 
-    /// Enters the kernel if there is something to submit or to run there; how much it took, and whether it
-    /// refused for now.
+    /// Enters the kernel if there are submissions or deferred completions. Returns the number of entries submitted, and
+    /// whether the kernel temporarily rejected any.
     fn enter(&mut self, force: bool) -> (usize, bool) {
         let queued = self.ring.submission().len();
         if queued == 0 && !force && !self.kernel_has_completions() {
             return (0, false);
         }
         loop {
-            // SAFETY: no argument is passed, and all that the queued entries point to lives (see `push`).
+            // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
             let result = unsafe {
                 let submitter = self.ring.submitter();
                 submitter.enter::<libc::sigset_t>(queued as u32, 0, EnterFlags::GETEVENTS.bits(), None)
@@ -390,22 +394,22 @@ impl Inner {
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EAGAIN | libc::ENOMEM)) => {
                     return (0, true);
                 }
-                Err(error) => panic!("the kernel refuses a ring that it gave: {error}"),
+                Err(error) => panic!("io_uring_enter failed unexpectedly while submitting: {error}"),
             }
         }
     }
 
     fn wait(&mut self) {
         let queued = self.ring.submission().len() as u32;
-        // SAFETY: no argument is passed, and all that the queued entries point to lives (see `push`).
+        // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
         let result =
             unsafe { self.ring.submitter().enter::<libc::sigset_t>(queued, 1, EnterFlags::GETEVENTS.bits(), None) };
-        // Whatever keeps it from waiting, the next turn deals with it.
+        // The next `drive` call handles any temporary error.
         if let Err(error) = result {
             let passes = [libc::EINTR, libc::EBUSY, libc::EAGAIN, libc::ENOMEM];
             assert!(
                 error.raw_os_error().is_some_and(|code| passes.contains(&code)),
-                "the kernel refuses to wait: {error}"
+                "io_uring_enter failed unexpectedly while waiting for completions: {error}"
             );
         }
     }
@@ -415,7 +419,7 @@ impl Inner {
         loop {
             let Some(entry) = self.ring.completion().next() else { return reaped };
             reaped += 1;
-            assert!(!cqueue::more(entry.flags()), "no operation here completes more than once");
+            assert!(!cqueue::more(entry.flags()), "multishot io_uring operations are never submitted");
             self.in_flight -= 1;
             self.complete(entry.user_data(), entry.result());
         }
@@ -449,11 +453,11 @@ impl Inner {
                 self.free.push(index);
                 op.discard(result);
             }
-            Slot::Free | Slot::Done { .. } => unreachable!("an operation completes once"),
+            Slot::Free | Slot::Done { .. } => unreachable!("an operation must complete only once"),
         }
     }
 
-    /// The result to report; `None` if it is held back.
+    /// Applies fault injection to a completion. Returns the result to report, or `None` if the completion is delayed.
     #[cfg(feature = "faults")]
     fn strike(&mut self, index: usize, result: i32) -> Option<i32> {
         let (Slot::Waiting { op, .. } | Slot::Abandoned(op)) = &self.slots[index] else { return Some(result) };
@@ -462,7 +466,7 @@ impl Inner {
             faults::Verdict::Delay(delay_ns) => {
                 let due = system::monotonic_ns() + delay_ns;
                 self.held.push((due, index, result));
-                // The ring's memory is not given up before this one has ended.
+                // Count the operation as in flight, so that the ring is not freed before it is reported.
                 self.in_flight += 1;
                 self.arm_timer(due);
                 None
@@ -470,7 +474,7 @@ impl Inner {
         }
     }
 
-    /// Reports what has been held back long enough, and has the timer wake the core for the rest.
+    /// Reports the delayed completions that are due, and arms the timer for the rest.
     #[cfg(feature = "faults")]
     fn release_held(&mut self) {
         let now = system::monotonic_ns();
@@ -484,7 +488,8 @@ impl Inner {
         }
     }
 
-    /// Leaves the slot to its completion; gives what is to be dropped now.
+    /// Handles a dropped future. An operation in flight keeps its slot until it completes. An operation still in the
+    /// backlog is returned for the caller to drop.
     fn abandon(&mut self, index: usize) -> Option<Op> {
         match self.take(index) {
             Slot::Done { op, result } => {
@@ -507,7 +512,7 @@ impl Inner {
                 self.slots[index] = Slot::Abandoned(op);
                 None
             }
-            Slot::Free | Slot::Abandoned(_) => unreachable!("a slot outlives its future"),
+            Slot::Free | Slot::Abandoned(_) => unreachable!("an operation's slot must outlive its future"),
         }
     }
 
@@ -519,14 +524,14 @@ impl Inner {
         let timespec: *const Timespec = &*self.timespec;
         let entry = match self.armed {
             None => opcode::Timeout::new(timespec).flags(TimeoutFlags::ABS).build().user_data(TIMER),
-            // If the timer fires before this arrives, its completion has us armed anew.
+            // If the timer fires before this update arrives, its completion causes the timer to be armed again.
             Some(_) => opcode::TimeoutUpdate::new(TIMER, timespec).flags(TimeoutFlags::ABS).build().user_data(IGNORED),
         };
         self.armed = Some(deadline_ns);
         self.push_control(entry);
     }
 
-    /// Cancels all that would not complete by itself: file operations are left to end.
+    /// Cancels the timer and all operations that might never complete. File operations run to completion.
     fn cancel_waiting(&mut self) {
         for index in 0..self.slots.len() {
             let (Slot::Waiting { op, .. } | Slot::Abandoned(op)) = &self.slots[index] else { continue };
@@ -557,8 +562,8 @@ enum Progress {
     Taken,
 }
 
-/// A queued operation: a future of the kernel's result (negative: an errno) and of what the operation owned.
-/// Dropping it abandons the operation; what waits for a peer is cancelled, file operations run to their end.
+/// The future of a queued operation. Resolves to the kernel's result and the resources that the operation owned.
+/// Dropping it cancels a network operation; a file operation runs to completion.
 pub(super) struct Operation {
     ring: Ring,
     state: Progress,
@@ -570,7 +575,7 @@ impl Future for Operation {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let (result, op) = match std::mem::replace(&mut self.state, Progress::Taken) {
             Progress::Refused(op) => (-libc::ECANCELED, op),
-            Progress::Taken => unreachable!("a completed future is not polled"),
+            Progress::Taken => unreachable!("an operation was polled after it completed"),
             Progress::Queued(index) => match self.ring.poll_slot(index, cx) {
                 Poll::Ready(done) => done,
                 Poll::Pending => {
@@ -592,7 +597,7 @@ impl Drop for Operation {
     }
 }
 
-/// The raw descriptor in the form that submissions want.
+/// Returns the file descriptor as the type that io_uring submissions use.
 fn target(file: &dyn AsRawFd) -> io_uring::types::Fd {
     io_uring::types::Fd(file.as_raw_fd())
 }
@@ -604,10 +609,10 @@ mod tests {
 
     #[test]
     fn what_waits_for_peers_leaves_places_for_the_disk() {
-        // Of a core's usual ring; see `CoreSpec`.
+        // The default completion queue size; see `CoreSpec`.
         let [other, send, receive] =
             [Kind::Other, Kind::Send, Kind::Receive].map(|kind| most_in_flight(kind, 32 << 10));
         assert!(send + receive + 4_000 < other, "{send} {receive} {other}");
-        assert!(CONNECTIONS_PER_CORE + 100 < receive, "each connection is read from");
+        assert!(CONNECTIONS_PER_CORE + 100 < receive, "every connection must be able to have a read in flight");
     }
 }

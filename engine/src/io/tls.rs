@@ -1,10 +1,12 @@
-//! TLS over a socket: rustls decides, and this moves its bytes by the ring.
+//! TLS over a socket. rustls implements the protocol, and this module transfers its bytes. The rustls configuration
+//! decides which peers may connect.
 //!
-//! One task may read while another writes. The invariant: records leave in the order in which they were sealed, and besides what its
-//! callers hold a session keeps no more than one read's ciphertext, one write's, and what rustls has of a record. It does not know who
-//! may connect: that is in the configs of rustls.
+//! One task may read while another writes. Invariants:
+//! - TLS records are sent in the order in which they were encrypted.
+//! - A session buffers at most the ciphertext of one read and one write, plus the record that rustls is processing.
 //!
-//! Kernel TLS would come in here: after [`Session::handshake`] the keys go to the socket, and the [`super::Stream`] has no session.
+//! Kernel TLS would be added here: after [`Session::handshake`] the keys would move to the socket, and the
+//! [`super::Stream`] would need no session.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, BufRead, IoSlice, Write};
@@ -15,31 +17,32 @@ use rustls::Connection;
 use super::local::Bell;
 use super::{Ration, Socket, advance};
 
-/// What a record holds at most, in bytes (RFC 8446, 5.1).
+/// Maximum plaintext size of a TLS record, in bytes (RFC 8446, section 5.1).
 const RECORD_BYTES: usize = 16 << 10;
-/// What a record adds at most with the ciphers that there are: header, nonce and tag.
+/// Maximum overhead of a TLS record with the supported ciphers, in bytes: header, nonce and tag.
 const RECORD_OVERHEAD: usize = 29;
-/// The least and the most ciphertext that is read at a time.
+/// Minimum and maximum size of a ciphertext read from the socket.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 2 << 10..=256 << 10;
-/// So much is sealed in one turn of the core, and written at once.
+/// Maximum number of bytes encrypted and written between two yields.
 const SEALED_BYTES: usize = 256 << 10;
-/// So much ciphertext may come after the handshake without any plaintext: a record, and tickets. rustls would keep 64 KiB of a message.
+/// Maximum ciphertext accepted after the handshake without yielding any plaintext: enough for one record plus session
+/// tickets. rustls itself would buffer up to 64 KiB of a message.
 const FRUITLESS_BYTES: usize = RECORD_BYTES + (8 << 10);
-/// So many chunks are given to rustls at a time: an answer has two for each partition.
+/// Maximum number of chunks passed to rustls in one call. A response has two chunks per partition.
 const SLICES: usize = 1024;
 
-/// One end of a connection under TLS.
+/// The TLS state of one end of a connection.
 pub(super) struct Session {
     tls: RefCell<Connection>,
-    /// Ciphertext that rustls has not taken yet.
+    /// Received ciphertext that has not been passed to rustls yet.
     arrived: RefCell<BytesMut>,
-    /// How much it has taken since it last gave plaintext.
+    /// Ciphertext bytes passed to rustls since it last produced plaintext.
     fruitless: Cell<usize>,
     is_writing: Cell<bool>,
     written: Bell,
 }
 
-/// Who has it may write to the socket.
+/// Grants exclusive write access to the socket until it is dropped.
 struct Turn<'s>(&'s Session);
 
 impl Drop for Turn<'_> {
@@ -51,13 +54,13 @@ impl Drop for Turn<'_> {
 
 impl Session {
     pub(super) fn new(mut tls: Connection) -> Session {
-        // `seal` has its own bound.
+        // `encrypt` enforces its own limit.
         tls.set_buffer_limit(None);
         let (arrived, fruitless, is_writing, written) = Default::default();
         Session { tls: tls.into(), arrived, fruitless, is_writing, written }
     }
 
-    /// Nobody reads or writes by it any more.
+    /// Splits an idle session into its rustls state and buffered ciphertext, for moving to another core.
     pub(super) fn into_parts(self) -> (Connection, BytesMut) {
         (self.tls.into_inner(), self.arrived.into_inner())
     }
@@ -70,7 +73,8 @@ impl Session {
         look(&self.tls.borrow())
     }
 
-    /// No less than what it has of bytes that nobody has read: a record that is open, and one that has begun.
+    /// Returns an upper bound on the unread bytes in the session. It allows for one decrypted and one partial record
+    /// inside rustls.
     pub(super) fn unread_bytes(&self) -> usize {
         self.arrived.borrow().len() + 2 * RECORD_BYTES
     }
@@ -78,7 +82,7 @@ impl Session {
     pub(super) async fn handshake(&self, socket: &Socket, ration: Option<&Ration>) -> io::Result<()> {
         let mut fed = Ok(());
         loop {
-            // After a failure this is the alert that tells the peer why.
+            // After a failure, this sends the alert to the peer.
             let flushed = self.flush(socket).await;
             fed.and(flushed)?;
             if !self.tls.borrow().is_handshaking() {
@@ -87,9 +91,9 @@ impl Session {
             if self.arrived.borrow().is_empty() && self.receive(socket, 0).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            // Also a second hello is one, and the key that TLS 1.2 sends after it.
+            // This also covers a second `ClientHello` and the key exchange message of TLS 1.2.
             let is_hello = self.tls.borrow().negotiated_key_exchange_group().is_none();
-            // In a flood most have left, or were turned out, before their time has come.
+            // During a connection flood, most peers disconnect or are evicted while they wait for the CPU budget.
             let feed_if_there =
                 || if socket.peer_has_ended() { Err(io::ErrorKind::UnexpectedEof.into()) } else { self.feed() };
             fed = match ration.filter(|_| is_hello) {
@@ -99,7 +103,8 @@ impl Session {
         }
     }
 
-    /// See [`super::Stream::read_up_to`]. An end without close_notify is an end: both protocols have their own frames.
+    /// See [`super::Stream::read_up_to`]. EOF without `close_notify` counts as a normal close, because both the Kafka
+    /// and the inter-node protocol have their own framing.
     pub(super) async fn read(&self, socket: &Socket, buffer: &mut BytesMut, most: usize) -> io::Result<usize> {
         let room = most.min(buffer.capacity() - buffer.len());
         loop {
@@ -119,7 +124,8 @@ impl Session {
         chunks.retain(|chunk| !chunk.is_empty());
         let _turn = self.written.until(|| self.turn()).await;
         while !chunks.is_empty() {
-            // Only an operation of the ring needs a copy of the records. That of a short one costs less than a system call.
+            // An io_uring send needs a copy of the records, and a direct send does not. For small writes, the copy is
+            // cheaper than the system call.
             if self.seal(&mut chunks)? > RECORD_BYTES {
                 self.tls.borrow_mut().write_tls(&mut AtOnce(socket))?;
             }
@@ -140,7 +146,7 @@ impl Session {
         (!self.is_writing.replace(true)).then(|| Turn(self))
     }
 
-    /// Sends what rustls has to say of its own. If somebody is writing, it leaves with the next write.
+    /// Sends pending TLS protocol messages. If another task is writing, they are sent with the next write instead.
     async fn flush(&self, socket: &Socket) -> io::Result<()> {
         if !self.tls.borrow().wants_write() {
             return Ok(());
@@ -149,16 +155,16 @@ impl Session {
         socket.write(vec![self.take_records()?]).await
     }
 
-    /// Waits for ciphertext, as much as holds `room` bytes.
+    /// Reads ciphertext from the socket, into a buffer sized for `capacity` bytes of plaintext.
     async fn receive(&self, socket: &Socket, room: usize) -> io::Result<usize> {
-        assert!(self.arrived.take().is_empty(), "what has arrived is opened first");
+        assert!(self.arrived.take().is_empty(), "buffered ciphertext must be consumed before more is read");
         let size = sealed_size(room).clamp(*READ_BYTES.start(), *READ_BYTES.end());
         let (read, arrived) = socket.read_up_to(BytesMut::with_capacity(size), size).await;
         self.arrived.replace(arrived);
         read
     }
 
-    /// Gives rustls some of what has arrived; gives how much.
+    /// Passes buffered ciphertext to rustls and returns the number of bytes consumed.
     fn feed(&self) -> io::Result<usize> {
         let (mut tls, mut arrived) = (self.tls.borrow_mut(), self.arrived.borrow_mut());
         let taken = tls.read_tls(&mut &arrived[..])?;
@@ -172,7 +178,8 @@ impl Session {
         tls.process_new_packets().map(|_| taken).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Appends up to `room` bytes of plaintext. `None` if there is none before more has arrived, 0 after close_notify.
+    /// Appends up to `capacity` bytes of plaintext to `buffer` and returns the count. Returns `None` if more ciphertext
+    /// is needed, and 0 after `close_notify`.
     fn open(&self, buffer: &mut BytesMut, room: usize) -> io::Result<Option<usize>> {
         let mut opened = 0;
         while opened < room {
@@ -190,7 +197,7 @@ impl Session {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 Err(_) if self.arrived.borrow().is_empty() => return Ok(Some(opened).filter(|opened| *opened > 0)),
                 Err(_) if self.fruitless.get() > FRUITLESS_BYTES => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "its records hold no data"));
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent too many TLS records without application data"));
                 }
                 Err(_) => {
                     drop(tls);
@@ -201,7 +208,7 @@ impl Session {
         Ok(Some(opened))
     }
 
-    /// Has rustls make records of the first bytes of `chunks`, which it takes off; gives how many.
+    /// Encrypts a prefix of `chunks` into TLS records and removes it from `chunks`. Returns its length in bytes.
     fn seal(&self, chunks: &mut Vec<Bytes>) -> io::Result<usize> {
         let mut tls = self.tls.borrow_mut();
         let taken = tls.writer().write_vectored(&front(chunks, SEALED_BYTES))?;
@@ -212,7 +219,7 @@ impl Session {
         Ok(taken)
     }
 
-    /// A copy of all records that have not left.
+    /// Drains all unsent TLS records from rustls into a new buffer.
     fn take_records(&self) -> io::Result<Bytes> {
         let (mut tls, mut records) = (self.tls.borrow_mut(), Vec::new());
         while tls.wants_write() {
@@ -222,7 +229,7 @@ impl Session {
     }
 }
 
-/// Writes what a socket takes without a wait, which may be nothing.
+/// A `Write` adapter that writes to a socket without blocking, and so may write nothing.
 struct AtOnce<'s>(&'s Socket);
 
 impl Write for AtOnce<'_> {
@@ -239,7 +246,7 @@ impl Write for AtOnce<'_> {
     }
 }
 
-/// The first `bytes` of `chunks`, or fewer.
+/// Returns slices that cover at most the first `bytes` bytes of `chunks`.
 fn front(chunks: &[Bytes], mut bytes: usize) -> Vec<IoSlice<'_>> {
     let slices = chunks.iter().take(SLICES).map_while(|chunk| {
         let taken = chunk.len().min(bytes);

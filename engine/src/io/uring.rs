@@ -1,9 +1,10 @@
-//! The production backend: a glommio executor per core, with an io_uring of its own for all data.
+//! The production I/O backend: a glommio executor per core, plus a separate io_uring for all I/O.
 //!
-//! glommio runs the tasks (placement, queues with shares); files, sockets, timers and wake-ups between cores
-//! go through [`super::ring`] and the pump, the task that submits and reaps it. The invariant: while
-//! anything is ready the pump runs; when nothing is, the core sleeps in its ring until a completion, a timer or another
-//! core wakes it. This module does not know what the bytes mean.
+//! glommio only schedules tasks, using queues with CPU shares. Files, sockets, timers and cross-core wake-ups go
+//! through [`super::ring`]. The reactor task submits operations to the ring and reaps their completions.
+//!
+//! Invariant: the reactor keeps running while any task is runnable. Otherwise the core sleeps in its ring until a
+//! completion, a timer or another core wakes it.
 
 mod beside;
 mod doorbell;
@@ -39,12 +40,12 @@ pub use file::UringFile;
 pub use net::{DetachedUringStream, UringListener, UringStream};
 pub use start::{CoreSpec, StartError, run, spawn_beside};
 
-/// The clock of [`super::Io::now`], for threads that are no core.
+/// Reads the clock of [`super::Io::now`], for threads that are not cores.
 pub fn now() -> Instant {
     Instant(system::monotonic_ns())
 }
 
-/// Likewise that of [`super::Io::wall_clock_ms`].
+/// Reads the clock of [`super::Io::wall_clock_ms`], for threads that are not cores.
 #[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
 pub fn wall_clock_ms() -> i64 {
     match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
@@ -53,25 +54,25 @@ pub fn wall_clock_ms() -> i64 {
     }
 }
 
-/// What the tasks of one core share.
+/// The runtime state shared by all tasks on one core.
 struct Core {
     index: usize,
     ring: Ring,
     doorbells: Arc<[Doorbell]>,
     queues: Queues,
     timers: Timers,
-    /// Longest time that the pump goes on looking for events before it sleeps.
+    /// How long the reactor busy-polls for events before it sleeps.
     spin: Duration,
-    /// How often tasks have been polled.
+    /// Total number of task polls on this core.
     polls: Cell<u64>,
     random: RefCell<RandomNumbers>,
     tasks: Tasks,
     stopping: Cell<bool>,
-    /// Whether all its tasks have gone.
+    /// Set once all of the core's tasks have been dropped.
     ended: Cell<bool>,
 }
 
-/// The executor's queue of each class.
+/// The glommio task queue for each scheduling class.
 struct Queues {
     foreground: TaskQueueHandle,
     replication: TaskQueueHandle,
@@ -101,18 +102,18 @@ impl RandomNumbers {
         if self.0.is_empty() {
             self.0.extend(system::random());
         }
-        self.0.pop().expect("just filled")
+        self.0.pop().expect("the random number buffer was just refilled")
     }
 }
 
-/// The tasks that have not ended, so that a core that ends can drop them: glommio would leak them, and with
-/// them their files and locks.
+/// Tracks unfinished tasks so that they can be dropped at shutdown. glommio would leak them, along with their files and
+/// locks.
 #[derive(Default)]
 struct Tasks {
-    /// `None` where a task is being made or has ended.
+    /// Task handles by slot. A slot is `None` while its task is being spawned and after the task has finished.
     places: RefCell<Vec<Option<Task<()>>>>,
     free: RefCell<Vec<usize>>,
-    /// Futures not yet dropped.
+    /// Number of task futures that have not been dropped yet.
     alive: Cell<usize>,
 }
 
@@ -124,14 +125,14 @@ impl Tasks {
         })
     }
 
-    /// Drops all tasks; their futures go when the executor next runs them.
+    /// Cancels all tasks. Their futures are dropped when the executor next runs them.
     fn cancel_all(&self) {
         let tasks: Vec<_> = self.places.borrow_mut().iter_mut().filter_map(Option::take).collect();
         drop(tasks);
     }
 }
 
-/// Counts a task's future, from its making until it is dropped.
+/// Counts a task's future as alive, and frees the task's slot when dropped.
 struct Alive {
     core: Rc<Core>,
     place: usize,
@@ -143,19 +144,20 @@ impl Drop for Alive {
         tasks.alive.set(tasks.alive.get() - 1);
         let ended = tasks.places.borrow_mut()[self.place].take();
         tasks.free.borrow_mut().push(self.place);
-        // Detached, since dropping it would cancel the task that runs this.
+        // Detach the handle, because dropping it would cancel the task that is running this code.
         if let Some(task) = ended {
             task.detach();
         }
     }
 }
 
-/// A task whose polls are counted. Its future has a box, for each async block around it would have room for it twice.
+/// Wraps a task's future to count its polls. The future is boxed because each enclosing async block would double its
+/// size.
 struct Counted {
     core: Rc<Core>,
-    /// `None` once it has ended.
+    /// The wrapped future, or `None` once it has completed.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// It goes after the future, and within the last poll: only then does glommio free the task.
+    /// Must be dropped after the future and during the final poll; otherwise glommio does not free the task.
     alive: Option<Alive>,
 }
 
@@ -170,7 +172,7 @@ impl Future for Counted {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         self.core.polls.set(self.core.polls.get() + 1);
-        let polled = self.future.as_mut().expect("it has not ended").as_mut().poll(context);
+        let polled = self.future.as_mut().expect("a task must not be polled after it has completed").as_mut().poll(context);
         if polled.is_ready() {
             self.future = None;
             self.alive = None;
@@ -180,7 +182,7 @@ impl Future for Counted {
 }
 
 impl Core {
-    /// Queues `op` for the pump's next turn.
+    /// Queues `op` for submission in the reactor's next iteration.
     fn start(&self, op: Op) -> Operation {
         self.ring.start(op)
     }
@@ -193,12 +195,12 @@ impl Core {
         self.tasks.alive.set(self.tasks.alive.get() + 1);
         let alive = Alive { core: self.clone(), place };
         let task = Counted::new(self, future, Some(alive));
-        let task = glommio::spawn_local_into(task, self.queues.of(class)).expect("a core's queues live as long as it");
+        let task = glommio::spawn_local_into(task, self.queues.of(class)).expect("task queues must exist as long as their core");
         self.tasks.places.borrow_mut()[place] = Some(task);
     }
 }
 
-/// A core's handle; clones share it.
+/// A cloneable handle to one core's io_uring backend.
 #[derive(Clone)]
 pub(crate) struct UringIo(Rc<Core>);
 
@@ -239,12 +241,12 @@ impl UringIo {
         yield_now().await;
     }
 
-    /// See [`super::Io::terminated`]. Once asked, it stays so.
+    /// See [`super::Io::terminated`]. Once a signal has arrived, all later calls complete immediately.
     pub(crate) async fn terminated(&self) {
-        let event = system::catch_termination().expect("`run` has installed the handlers");
+        let event = system::catch_termination().expect("`run` must have installed the signal handlers");
         let event = Rc::new(event);
         while self.0.start(Op::Readable { event: event.clone() }).await.0.is_err() {
-            // Out of memory for the poll, or closing: the task is dropped in that case.
+            // Either the kernel is out of memory, or the ring is closing and this task is about to be dropped.
             self.sleep(Duration::from_millis(100)).await;
         }
     }
@@ -260,7 +262,8 @@ impl UringIo {
         self.done(Op::MakeDir { path }).await
     }
 
-    /// See [`super::Io::read_dir`]. It blocks: directories are read at start and by the background alone.
+    /// See [`super::Io::read_dir`]. This blocks the core, but directories are read only at startup and by background
+    /// work.
     pub(crate) async fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         for entry in std::fs::read_dir(path)? {
@@ -318,7 +321,7 @@ impl UringIo {
         net::adopt(&self.0, stream)
     }
 
-    /// Makes the message that `letterbox` was given ready, and wakes its receiver on core `to`.
+    /// Delivers the message staged in `inbox` and wakes its receiver on core `to`.
     pub(super) fn deliver(&self, to: usize, letterbox: Arc<dyn Letterbox>) {
         let Some(waker) = letterbox.deliver_from(self.0.index) else { return };
         if to == self.0.index {
@@ -338,7 +341,7 @@ pub(super) async fn yield_now() {
     glommio::executor().yield_task_queue_now().await;
 }
 
-/// The descriptor of a shared file in the form that operations own.
+/// Clones `file` into the type-erased descriptor handle that operations hold.
 fn descriptor<F: AsRawFd + 'static>(file: &Rc<F>) -> op::Descriptor {
     file.clone()
 }

@@ -1,7 +1,9 @@
-//! One connection between two cores of different nodes: how it is opened, written and read.
+//! Opening, reading and writing a connection between cores on different nodes.
 //!
-//! Who opens it says first whom it means ([`Opening`]). From then on both sides write frames, and an empty one when they have had
-//! nothing to say for a while. The invariant: a connection on which nothing arrives ends, whatever TCP believes.
+//! The initiator first sends a [`Preamble`] that names the intended node. After that both sides exchange frames, and
+//! send empty frames as keep-alives when idle.
+//!
+//! Invariant: a connection that receives no data times out, regardless of its TCP state.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -16,59 +18,59 @@ use super::trust::{self, Trust};
 use crate::io::local::Bell;
 use crate::io::{Io, Stream};
 
-/// The largest body from a node of the own cluster: whatever a client may send has to fit.
+/// Maximum frame body size from a node of the same cluster. Any client request must fit.
 pub const FRAME_BYTES: usize = i32::MAX as usize;
-/// That from one that has no cluster yet, or has not shown it.
+/// Maximum frame body size from a node that has not yet joined a cluster or identified itself as a member.
 pub const BLANK_FRAME_BYTES: usize = 16 << 10;
-/// Between two attempts to connect.
+/// Delay between connection attempts.
 pub const CONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// A connection ends on which nothing arrives for so long.
+/// A connection is closed if it receives no data for this long.
 pub const SILENCE: Duration = Duration::from_secs(3);
 
-/// An empty frame leaves after so long without any other.
+/// Idle time after which an empty frame is sent as a keep-alive.
 const IDLE: Duration = Duration::from_millis(500);
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
-/// Memory is taken for so much of a body before any of it has come.
+/// Maximum number of bytes allocated for a frame body before any of it has arrived.
 const TRUSTED_BYTES: usize = 2 << 20;
 
 /// The first message of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Opening {
-    /// The node that is meant: another one may have its address by now.
+    /// The id of the intended node. The receiver checks it, because the address may now belong to another node.
     pub to: i32,
-    /// What the connection is for.
+    /// The kind of traffic that the connection carries.
     pub channel: Channel,
 }
 fields!(Opening { to, channel });
 
-/// What a connection is for.
+/// The kind of traffic that an inter-node connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
-    /// It is between metadata cores.
+    /// Traffic between the metadata cores of two nodes.
     Metadata,
-    /// It is between shards.
+    /// Traffic between a shard on each of two nodes.
     Shards(Route),
 }
 variants!(Channel { 1 => Metadata, 2 => Shards(route) });
 
-/// Which shards a connection ties together.
+/// Identifies the two shards that a connection links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// The one that has opened it.
+    /// Index of the shard that opened the connection.
     pub from: u32,
-    /// How many its node has.
+    /// Number of shards on the initiating node.
     pub from_shards: u32,
-    /// The one that it is for.
+    /// Index of the destination shard.
     pub to: u32,
-    /// How many its node is believed to have.
+    /// Number of shards that the initiator expects the destination node to have.
     pub to_shards: u32,
 }
 fields!(Route { from, from_shards, to, to_shards });
 
-/// Connects to `HOST:PORT`, whose name is looked up anew, and says the opening to who proves to be a node.
+/// Resolves `HOST:PORT`, connects, authenticates the peer as a node and sends the preamble.
 ///
 /// # Errors
-/// `ConnectionRefused` only if every address of that name has refused.
+/// Returns `ConnectionRefused` only if every resolved address refused the connection.
 pub async fn open(io: &Io, trust: &Trust, address: &str, own: Sender, opening: Opening) -> io::Result<Stream> {
     let mut errors = Vec::new();
     for address in within(io, SILENCE, io.resolve(address)).await? {
@@ -82,13 +84,14 @@ pub async fn open(io: &Io, trust: &Trust, address: &str, own: Sender, opening: O
         }
     }
     let telling = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-    Err(telling.unwrap_or_else(|| io::Error::other("the name has no address")))
+    Err(telling.unwrap_or_else(|| io::Error::other("the host name did not resolve to any address")))
 }
 
-/// The next message, and the bytes that it took. `most_bytes` says how large a body that sender may have; `None` for a stranger.
+/// Reads the next message, skipping keep-alives, and returns it with its sender and frame size. `max_bytes` returns the
+/// body size limit for a sender, or `None` to reject the sender.
 ///
 /// # Errors
-/// Why the connection is of no more use.
+/// Fails on an I/O error, a timeout, an invalid frame or a rejected sender. The connection is unusable afterwards.
 pub async fn read<M: Field>(
     io: &Io,
     stream: &Stream,
@@ -96,11 +99,11 @@ pub async fn read<M: Field>(
 ) -> io::Result<(Sender, M, usize)> {
     loop {
         let header = read_exactly(io, stream, HEADER_BYTES).await?;
-        let header = Header::parse(header.first_chunk().expect("so much was read"), FRAME_BYTES);
+        let header = Header::parse(header.first_chunk().expect("a full frame header was just read"), FRAME_BYTES);
         let header = header.map_err(io::Error::other)?;
         let Sender { node_id, cluster_id, .. } = header.sender;
         if most_bytes(header.sender).is_none_or(|most| header.body_bytes > most) {
-            return Err(io::Error::other(format!("it is node {node_id} of cluster {cluster_id}")));
+            return Err(io::Error::other(format!("rejected a frame from node {node_id} of cluster {cluster_id}: unexpected sender or oversized frame")));
         }
         if header.body_bytes > 0 {
             let body = read_exactly(io, stream, header.body_bytes).await?;
@@ -126,10 +129,10 @@ async fn read_exactly(io: &Io, stream: &Stream, bytes: usize) -> io::Result<Byte
     Ok(buffer.freeze())
 }
 
-/// What `work` gives, if it ends in time.
+/// Runs `work` with a timeout.
 ///
 /// # Errors
-/// `TimedOut`, or its own.
+/// Returns `TimedOut` if `timeout` elapses first, or else the error from `work`.
 pub async fn within<T>(io: &Io, most: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let deadline = async {
         io.sleep(most).await;
@@ -138,18 +141,18 @@ pub async fn within<T>(io: &Io, most: Duration, work: impl Future<Output = io::R
     or(work, deadline).await
 }
 
-/// Frames that wait for a connection. Whoever fills it keeps it to a bound.
+/// The send queue of a connection. Callers are responsible for limiting its size.
 #[derive(Default)]
 pub struct Outbox {
     chunks: RefCell<Vec<Bytes>>,
-    /// With those that are being written.
+    /// Total queued bytes, including those currently being written.
     bytes: Cell<usize>,
     filled: Bell,
     written: Bell,
 }
 
 impl Outbox {
-    /// Adds a frame.
+    /// Encodes `message` as a frame and queues it.
     pub fn push(&self, own: Sender, message: &impl Field) {
         let chunks = frame::encode(&own, message);
         self.bytes.update(|bytes| bytes + chunks.iter().map(Bytes::len).sum::<usize>());
@@ -157,26 +160,26 @@ impl Outbox {
         self.filled.ring();
     }
 
-    /// Bytes that the kernel has not taken yet.
+    /// Returns the number of queued bytes that the kernel has not yet accepted.
     pub fn bytes(&self) -> usize {
         self.bytes.get()
     }
 
-    /// Completes when these are fewer than `bytes`.
+    /// Waits until fewer than `bytes` bytes are queued.
     pub async fn below(&self, bytes: usize) {
         self.written.until(|| (self.bytes() < bytes).then_some(())).await;
     }
 
-    /// Forgets what waits, for a connection that has ended.
+    /// Discards all queued frames. Called after the connection has closed.
     pub fn clear(&self) {
         self.chunks.take();
         self.bytes.set(0);
     }
 
-    /// Writes what comes, until that fails.
+    /// Writes queued frames to `stream`, and keep-alives when idle, until a write fails.
     ///
     /// # Errors
-    /// Why it did.
+    /// Returns the error of the failed write.
     pub async fn write_to(&self, io: &Io, stream: &Stream, own: impl Fn() -> Sender) -> io::Result<()> {
         let has_written = Cell::new(false);
         let write = async {

@@ -1,6 +1,7 @@
-//! Values as bytes between nodes: numbers are little-endian, and what has a length begins with it, as 32 bits.
+//! The binary encoding of inter-node messages. Numbers are little-endian, and variable-length values have a 32-bit
+//! length prefix.
 //!
-//! Nothing that is read takes memory by what it announces, only by what is there.
+//! Decoding allocates memory only for data that is actually present, never on the basis of a declared length.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,16 +14,18 @@ use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// A value that can be sent.
+/// A value that can be encoded in an inter-node message.
 pub trait Field: Sized {
-    /// Appends it.
+    /// Appends the encoding of `self` to `out`.
     fn put(&self, out: &mut Encoder);
 
-    /// Takes one off the front; `None` if there is none, and the rest is of no use.
+    /// Decodes a value from the front of `bytes`. Returns `None` if the input is malformed, after which `bytes` is
+    /// unusable.
     fn get(bytes: &mut Bytes) -> Option<Self>;
 }
 
-/// Bytes that are being put together. Large runs of them, as batches are, stay where they lie.
+/// Builds an encoded message as a list of chunks. Large byte strings, such as record batches, are referenced rather
+/// than copied.
 #[derive(Default)]
 pub struct Encoder {
     chunks: Vec<Bytes>,
@@ -30,7 +33,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// All of it, in order.
+    /// Returns the encoded chunks in order.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.close();
         self.chunks
@@ -43,11 +46,11 @@ impl Encoder {
     }
 
     fn put_length(&mut self, length: usize) {
-        u32::try_from(length).expect("a frame is far smaller").put(self);
+        u32::try_from(length).expect("the length of an encoded value must fit in 32 bits").put(self);
     }
 }
 
-/// Makes a struct a [`Field`]: its fields, all of them, go in the order in which they are named here.
+/// Implements [`Field`] for a struct. All fields must be listed, and are encoded in the listed order.
 macro_rules! fields {
     ($type:ident { $($field:ident),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
@@ -64,7 +67,8 @@ macro_rules! fields {
 }
 pub(crate) use fields;
 
-/// Makes an enum a [`Field`]: a byte for the variant, which is never given to another, and then what that holds.
+/// Implements [`Field`] for an enum, encoded as a tag byte followed by the variant's fields. A tag must never be reused
+/// for another variant.
 macro_rules! variants {
     ($type:ident { $($code:literal => $variant:ident $(($($field:ident),*))? $({ $($named:ident),* })?),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
@@ -108,7 +112,8 @@ macro_rules! numbers {
 }
 numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f64);
 
-/// Makes a type a [`Field`] that is sent as another one: `$put` makes that, and `$get` tells from it, if anything.
+/// Implements [`Field`] for a type by converting it to another type. `$put` performs the conversion; `$get` reverses it
+/// and returns `None` for invalid values.
 macro_rules! sent_as {
     ($type:ty: $sent:ty, $put:expr, $get:expr) => {
         impl $crate::link::field::Field for $type {
@@ -130,7 +135,7 @@ sent_as!(String: Bytes, |text| Bytes::copy_from_slice(text.as_bytes()), |bytes| 
 sent_as!(Cow<'static, str>: String, |text| text.to_string(), |text| Some(text.into()));
 sent_as!(Arc<str>: String, |text| text.to_string(), |text| Some(text.into()));
 sent_as!(Duration: u64, |duration| duration.as_nanos() as u64, |nanos| Some(Duration::from_nanos(nanos)));
-// It means something only to the node that has sent it, when it comes back.
+// An `Instant` is meaningful only when it is echoed back to the node that sent it.
 sent_as!(Instant: u64, |instant| instant.0, |nanos| Some(Instant(nanos)));
 sent_as!(ErrorCode: i16, |error| error.code(), ErrorCode::from_code);
 fields!(Refusal { error, message });

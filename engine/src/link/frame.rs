@@ -1,16 +1,18 @@
-//! A frame between nodes: who sends it, and one message.
+//! The inter-node frame format: a header that identifies the sender, followed by one message.
 //!
-//! | bytes | |
+//! | bytes | header field |
 //! |---|---|
 //! | 4 | "CLNK" |
 //! | 2 | version |
 //! | 4 | length of the body |
 //! | 4 | CRC-32C of the body |
 //! | 40 | the [`Sender`] |
-//! | 4 | CRC-32C of the header up to here |
+//! | 4 | CRC-32C of the preceding header bytes |
 //!
-//! Magic and version stay where they are in every version. The invariant: a receiver takes memory for a body only after a header
-//! that is whole, and has seen whose it is. So a stranger costs no more than a header.
+//! The magic number and version have the same position in all versions.
+//!
+//! Invariant: a receiver allocates memory for the body only after validating the header and its sender, so an unknown
+//! peer costs at most one header.
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
@@ -18,58 +20,58 @@ use thiserror::Error;
 use super::field::{Encoder, Field, fields};
 use crate::protocol::Uuid;
 
-/// Bytes of a header.
+/// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 58;
-/// The only version so far.
+/// The frame format version. There has been only one so far.
 pub const VERSION: u16 = 1;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLNK");
 
-/// The process that a frame is from.
+/// Identifies the process that sent a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sender {
-    /// Its cluster; zero before it has one.
+    /// The sender's cluster id, or zero if it has not joined a cluster yet.
     pub cluster_id: Uuid,
-    /// 0, and another one whenever an operator has had a voter go on alone.
+    /// Starts at 0 and changes whenever an operator forces a voter to continue without the rest of the quorum.
     pub cluster_epoch: u32,
-    /// Its node.
+    /// The sender's node id.
     pub node_id: i32,
-    /// Another one at each start.
+    /// Identifies one run of the sender's process. Changes at every restart.
     pub incarnation: Uuid,
 }
 fields!(Sender { cluster_id, cluster_epoch, node_id, incarnation });
 
-/// Why bytes are no frame. Their connection is closed: nobody knows where the next one begins.
+/// An invalid inter-node frame. The connection must be closed, because the start of the next frame is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// Another protocol.
-    #[error("it is no node of Corelog; clients of Kafka have another port")]
+    /// The magic number is wrong, so the peer uses a different protocol.
+    #[error("the peer is not a Corelog node; Kafka clients must connect to a client listener, not the inter-node port")]
     Foreign,
-    /// A newer build.
-    #[error("its frames have version {0}, and this version of Corelog knows {VERSION}")]
+    /// The frame version is unsupported, probably because the peer runs a newer release.
+    #[error("the peer uses frame version {0}, but this version of Corelog supports only {VERSION}")]
     Version(u16),
-    /// The network, or somebody's memory, has changed it.
-    #[error("a frame fails its checksum")]
+    /// A checksum does not match: the frame was corrupted in transit or in memory.
+    #[error("checksum mismatch in an inter-node frame")]
     Damaged,
-    /// More than the receiver takes.
-    #[error("a frame has {bytes} bytes, and {most_bytes} are taken")]
+    /// The frame body exceeds the receiver's size limit.
+    #[error("an inter-node frame of {bytes} bytes exceeds the limit of {most_bytes} bytes")]
     TooLarge {
-        /// Of its body.
+        /// Size of the frame body in bytes.
         bytes: usize,
-        /// The bound.
+        /// The receiver's size limit in bytes.
         most_bytes: usize,
     },
-    /// It is as it was sent, and no message.
-    #[error("a frame holds no message that this version of Corelog knows")]
+    /// The checksum is valid, but the body cannot be decoded.
+    #[error("an inter-node frame contains a message that this version of Corelog cannot decode")]
     Malformed,
 }
 
-/// The frame of a message, in pieces.
+/// Encodes `message` as a frame, returned as a list of chunks.
 pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
     let mut body = Encoder::default();
     message.put(&mut body);
     let mut chunks = body.finish();
-    let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>()).expect("a message is far smaller");
+    let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>()).expect("the length of a message must fit in 32 bits");
     let crc = chunks.iter().fold(0, |crc, chunk| crc32c::crc32c_append(crc, chunk));
     let mut header = Encoder::default();
     ((MAGIC, VERSION), ((length, crc), *sender)).put(&mut header);
@@ -80,26 +82,26 @@ pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
     chunks
 }
 
-/// What stands before a body.
+/// A parsed frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Whose it is.
+    /// The process that sent the frame.
     pub sender: Sender,
-    /// How long it is.
+    /// Length of the frame body in bytes.
     pub body_bytes: usize,
     body_crc: u32,
 }
 
 impl Header {
-    /// Reads one, whose body may have `most_bytes`.
+    /// Parses and validates a frame header.
     ///
     /// # Errors
-    /// Why it is none.
+    /// Fails if the magic number, version or checksum is wrong, or if the body exceeds `max_bytes`.
     pub fn parse(bytes: &[u8; HEADER_BYTES], most_bytes: usize) -> Result<Header, FrameError> {
         let (checked, mut crc) = bytes.split_at(HEADER_BYTES - size_of::<u32>());
         let fields = Field::get(&mut Bytes::copy_from_slice(checked));
         let ((magic, version), ((length, body_crc), sender)): ((u32, u16), ((u32, u32), Sender)) =
-            fields.expect("any bytes of that length are these fields");
+            fields.expect("fixed-size header fields always decode");
         let body_bytes = length as usize;
         match () {
             () if magic != MAGIC => Err(FrameError::Foreign),
@@ -110,12 +112,12 @@ impl Header {
         }
     }
 
-    /// The message in the body that follows it. What that holds of bytes shares the body's memory.
+    /// Decodes the message in `body`. Byte fields of the message share the body's memory.
     ///
     /// # Errors
-    /// Why it is none.
+    /// Fails if the checksum is wrong or the body is not exactly one valid message.
     pub fn message<M: Field>(&self, mut body: Bytes) -> Result<M, FrameError> {
-        assert_eq!(body.len(), self.body_bytes, "the body is the header's");
+        assert_eq!(body.len(), self.body_bytes, "the body length must match the frame header");
         if crc32c::crc32c(&body) != self.body_crc {
             return Err(FrameError::Damaged);
         }
@@ -133,7 +135,7 @@ mod tests {
         Sender { cluster_id: Uuid([1; 16]), cluster_epoch: 2, node_id: 3, incarnation: Uuid([4; 16]) };
 
     fn decode<M: Field>(frame: &[u8], most_bytes: usize) -> Result<(Sender, M), FrameError> {
-        let (header, body) = frame.split_first_chunk().expect("it has a header");
+        let (header, body) = frame.split_first_chunk().expect("the frame must contain a header");
         let header = Header::parse(header, most_bytes)?;
         Ok((header.sender, header.message(Bytes::copy_from_slice(body))?))
     }
@@ -154,7 +156,7 @@ mod tests {
         for bit in 0..frame.len() * 8 {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let error = decode::<Message>(&flipped, 1 << 20).expect_err("it is not what was sent");
+            let error = decode::<Message>(&flipped, 1 << 20).expect_err("a flipped bit must be detected");
             match bit / 8 {
                 0..4 => assert_eq!(error, FrameError::Foreign),
                 4..6 => assert!(matches!(error, FrameError::Version(_))),
@@ -168,6 +170,6 @@ mod tests {
         let announces_all = encode(&SENDER, &u32::MAX).concat();
         assert_eq!(decode::<Vec<u64>>(&announces_all, 1_000), Err(FrameError::Malformed));
         assert_eq!(decode::<Bytes>(&announces_all, 1_000), Err(FrameError::Malformed));
-        assert_eq!(decode::<u16>(&announces_all, 1_000), Err(FrameError::Malformed), "something is left over");
+        assert_eq!(decode::<u16>(&announces_all, 1_000), Err(FrameError::Malformed), "trailing bytes must be rejected");
     }
 }

@@ -1,7 +1,7 @@
-//! What nodes send each other: [`frame`]s, whose bodies are [`field`]s one after another, over [`connection`]s. Those of a metadata
-//! core are its [`peers`]; shards keep their own.
+//! The inter-node transport. Nodes exchange [`frame`]s over [`connection`]s, and a frame's body is a sequence of
+//! [`field`]s. [`peers`] manages the connections of the metadata core; shards manage their own.
 //!
-//! Knows no messages: those of replication and of the quorum stand with them.
+//! The message types are defined by the replication and quorum modules.
 
 pub mod connection;
 pub mod crowd;

@@ -1,8 +1,11 @@
-//! A metadata core's connections: one that it opens to each node of its address book, and those that others open to it.
+//! The connections of the metadata core: one outbound connection to each node in its address book, plus inbound
+//! connections.
 //!
-//! A message may be lost, and none is sent again here. The invariant: whatever peers and strangers do, no more is held for a
-//! connection than a frame that is read, and [`QUEUED_BYTES`] with one that is written. A connection that closes starts a probe, by
-//! which a dead process is known long before its lease runs out.
+//! Delivery is best-effort: messages may be lost and are not resent here. When a connection closes, the peer is probed
+//! by reconnecting, which detects a dead process long before its lease expires.
+//!
+//! Invariant: regardless of the peer's behaviour, a connection buffers at most one inbound frame, and
+//! [`MAX_QUEUED_BYTES`] plus one frame outbound.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,48 +25,49 @@ use super::frame::Sender;
 use super::trust::{self, Trust};
 use crate::io::{Class, Instant, Io, Listener, Stream};
 
-/// What comes for a connection while so much waits for it is dropped.
+/// Size limit of a connection's send queue. Messages are dropped while the queue is full.
 const QUEUED_BYTES: usize = 8 << 20;
-/// Connections that are read of each node. The oldest gives way.
+/// Maximum number of inbound connections per node. The oldest is closed when the limit is exceeded.
 const CONNECTIONS_OF_PEER: usize = 2;
-/// Between the two refusals that prove a death.
+/// Delay between the two refused connection attempts that establish that a peer's process is dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Between two looks whether a stranger has gone.
+/// Interval at which the accept loop checks whether evicted connections have closed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
-/// Between two warnings of a node of another cluster, or of one that is not believed.
+/// Minimum interval between warnings about peers that belong to another cluster or fail authentication.
 const WARNING_PAUSE: Duration = Duration::from_secs(30);
 
-/// What the connections bring.
+/// An event from the inter-node connections.
 pub enum Event<M> {
-    /// From a node of the own cluster, or of none; with the bytes that it took.
+    /// A message, with its frame size in bytes, from a node that is in this cluster or not yet in any.
     Message(Sender, M, usize),
-    /// Every address of that node has refused two connections in a row: no process listens there. It is said again while that lasts.
+    /// Every address of this node refused two consecutive connections, so its process is not running. Repeated while
+    /// the condition lasts.
     Refused(i32),
-    /// A shard of another node of the cluster has opened this, for a shard of this one.
+    /// A connection that a shard on another node opened to a local shard.
     Stream(Sender, Route, Stream),
 }
 
 /// Each node's addresses, as `HOST:PORT`.
 pub type AddressBook = BTreeMap<i32, Vec<String>>;
 
-/// See the module.
+/// Maintains the metadata core's connections to other nodes, and sends and receives messages of type `M`.
 pub struct Peers<M> {
     io: Io,
     trust: Trust,
     own: Cell<Sender>,
     book: RefCell<BTreeMap<i32, Rc<Peer>>>,
-    /// By the number of their coming.
+    /// Inbound connections, keyed by the order in which they were accepted.
     accepted: RefCell<BTreeMap<u64, Rc<Accepted>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
-    /// See [`Peers::claimant`].
+    /// See [`Peers::last_inbound_peer`].
     claimant: Cell<Option<Sender>>,
 }
 
 #[derive(Default)]
 struct Peer {
-    /// None once it has left the book.
+    /// The peer's addresses. Empty once the peer has been removed from the address book.
     addresses: RefCell<Vec<String>>,
     is_reached: Cell<bool>,
     outbox: Outbox,
@@ -72,14 +76,14 @@ struct Peer {
 struct Accepted {
     stream: Stream,
     address: IpAddr,
-    /// As its last frame says.
+    /// The sender named in the most recent frame, if any.
     from: Cell<Option<Sender>>,
     outbox: Outbox,
 }
 
 impl<M: Field + 'static> Peers<M> {
-    /// Reads who connects to `listener`, for as long as the core lives. Of those that have not shown that they are of the cluster the
-    /// newest `most_strangers` are read.
+    /// Starts accepting connections on `listener` for the lifetime of the core, and passes events to `deliver`. At most
+    /// `max_unidentified` connections are kept from peers not yet identified as cluster members.
     pub fn start(
         io: &Io,
         trust: Trust,
@@ -103,22 +107,22 @@ impl<M: Field + 'static> Peers<M> {
         peers
     }
 
-    /// Who its frames say that it is.
+    /// Returns the identity that this node puts in outgoing frames.
     pub fn own(&self) -> Sender {
         self.own.get()
     }
 
-    /// From now on they say this.
+    /// Sets the identity that this node puts in outgoing frames.
     pub fn set_own(&self, own: Sender) {
         self.own.set(own);
     }
 
-    /// The last node of any cluster that has opened a connection for this one's id.
+    /// Returns the most recent member of any cluster that opened a metadata connection addressed to this node's id.
     pub fn claimant(&self) -> Option<Sender> {
         self.claimant.get()
     }
 
-    /// From now on it keeps a connection to each of these but itself.
+    /// Replaces the address book. A connection is maintained to every listed node other than this one.
     pub fn set_book(self: &Rc<Self>, mut wanted: AddressBook) {
         wanted.remove(&self.own().node_id);
         let mut book = self.book.borrow_mut();
@@ -133,8 +137,8 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// Sends a message to a node, also to the own one. One that is not reached where the book says gets it by a connection that it
-    /// has opened: it may have another address now.
+    /// Sends `message` to node `to`, which may be this node. If there is no outbound connection, uses an inbound one,
+    /// since the node's address may have changed.
     pub fn send(&self, to: i32, message: M) {
         if to == self.own().node_id {
             return (self.deliver)(Event::Message(self.own(), message, 0));
@@ -151,14 +155,15 @@ impl<M: Field + 'static> Peers<M> {
             .for_each(|it| self.queue(&it.outbox, &message));
     }
 
-    /// Sends a message to that very process, by the connection that it has opened: nobody need know its address.
+    /// Sends `message` to the specific process `to` over the connection that it opened, so its address need not be
+    /// known.
     pub fn answer(&self, to: Sender, message: M) {
         if to.incarnation == self.own().incarnation {
             return (self.deliver)(Event::Message(self.own(), message, 0));
         }
         let accepted = self.accepted.borrow();
         let is_its = |it: &&Rc<Accepted>| it.from.get().is_some_and(|from| from.incarnation == to.incarnation);
-        // Who is not of the cluster is told one thing at a time.
+        // Queue only one message at a time for peers outside the cluster.
         let may_be_told = |it: &&Rc<Accepted>| self.node_of(it).is_some() || it.outbox.bytes() == 0;
         accepted
             .values()
@@ -187,7 +192,7 @@ impl<M: Field + 'static> Peers<M> {
                 began = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-                // It is old, and was meant for a process that may be gone.
+                // Queued messages are stale, and were addressed to a process that may have exited.
                 peer.outbox.clear();
                 let Ok(stream) = opened else { continue };
                 let is_wanted = || peer.addresses.borrow().contains(&address);
@@ -195,7 +200,7 @@ impl<M: Field + 'static> Peers<M> {
                 peer.is_reached.set(true);
                 let ended = or(peer.outbox.write_to(&self.io, &stream, || self.own()), read).await;
                 peer.is_reached.set(false);
-                tracing::debug!(peer = id, ?ended, "a connection to a peer has ended");
+                tracing::debug!(peer = id, ?ended, "outbound connection to another node closed");
                 stream.shutdown();
             }
             refusals = if have_all_refused { refusals.saturating_add(1) } else { 0 };
@@ -219,7 +224,7 @@ impl<M: Field + 'static> Peers<M> {
                     self.accepted.borrow_mut().insert(number, accepted.clone());
                     self.keep_newest(None, most_strangers);
                     self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
-                    // Those that have given way still have their descriptors.
+                    // Evicted connections hold their file descriptors until their tasks exit.
                     while self.accepted.borrow().values().filter(|it| self.node_of(it).is_none()).count()
                         > most_strangers
                     {
@@ -231,17 +236,17 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// The node of the cluster that a connection is known to be of.
+    /// Returns the node id of an inbound connection's peer, or `None` if the peer is not known to be a cluster member.
     fn node_of(&self, accepted: &Accepted) -> Option<i32> {
         accepted.from.get().filter(|from| self.is_of_cluster(*from)).map(|from| from.node_id)
     }
 
-    /// Ends connections of a node, or of strangers, until there are `most`.
+    /// Closes inbound connections from `node` (or from unidentified peers, if `None`) until at most `max` remain.
     fn keep_newest(&self, of: Option<i32>, most: usize) {
         let accepted = self.accepted.borrow();
         let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == of).collect();
         while kept.len() > most {
-            // A node may have moved: then its newest are meant.
+            // For a known node, always keep the newest connections, because its address may have changed.
             let oldest = if of.is_none() { who_gives_way(kept.iter().map(|it| it.address)) } else { None };
             kept.remove(oldest.unwrap_or(0)).stream.shutdown();
         }
@@ -251,17 +256,18 @@ impl<M: Field + 'static> Peers<M> {
         let served = self.serve_opened(&accepted, address).await;
         self.warn_of_mistrust(&address, &served);
         self.accepted.borrow_mut().remove(&number);
-        let Accepted { stream, .. } = Rc::into_inner(accepted).expect("nobody else has it any more");
+        let Accepted { stream, .. } = Rc::into_inner(accepted).expect("a deregistered connection must have no other references");
         match served {
             Ok((from, route)) => (self.deliver)(Event::Stream(from, route, stream)),
             Err(error) => {
-                tracing::debug!(from = %address, "a connection from another node has ended: {error}");
+                tracing::debug!(from = %address, "inbound connection from another node closed: {error}");
                 stream.shutdown();
             }
         }
     }
 
-    /// Until the connection ends, or turns out to be a shard's.
+    /// Authenticates an inbound connection and serves it until it fails. Returns `Ok` early if the connection is
+    /// destined for a shard.
     async fn serve_opened(&self, accepted: &Accepted, address: SocketAddr) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
         connection::within(io, SILENCE, trust::meet(stream))
@@ -270,9 +276,9 @@ impl<M: Field + 'static> Peers<M> {
         let opening = connection::read(io, stream, |from| self.most_bytes(from).map(|_| BLANK_FRAME_BYTES));
         let (from, Opening { to, channel }, _) = connection::within(io, SILENCE, opening).await?;
         match channel {
-            _ if to != self.own().node_id => return Err(io::Error::other(format!("it is meant for node {to}"))),
+            _ if to != self.own().node_id => return Err(io::Error::other(format!("the connection is addressed to node {to}, which is not this node"))),
             Channel::Shards(route) if self.is_of_cluster(from) => return Ok((from, route)),
-            Channel::Shards(_) => return Err(io::Error::other("there is no cluster yet")),
+            Channel::Shards(_) => return Err(io::Error::other("rejected a shard connection because one of the two nodes has not joined a cluster yet")),
             Channel::Metadata if from.cluster_id.is_zero() => {}
             Channel::Metadata => self.claimant.set(Some(from)),
         }
@@ -285,10 +291,10 @@ impl<M: Field + 'static> Peers<M> {
             true
         };
         let ended = or(accepted.outbox.write_to(io, stream, || self.own()), self.read(stream, note)).await;
-        Err(ended.expect_err("both go on until they fail"))
+        Err(ended.expect_err("the read and write loops end only with an error"))
     }
 
-    /// Delivers what comes, while its sender `is_welcome`.
+    /// Reads and delivers messages until the connection fails or `is_allowed` rejects a sender.
     async fn read(&self, stream: &Stream, is_welcome: impl Fn(Sender) -> bool) -> io::Result<()> {
         loop {
             let most_bytes = |from| self.most_bytes(from).filter(|_| is_welcome(from));
@@ -302,7 +308,8 @@ impl<M: Field + 'static> Peers<M> {
             met.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
         {
             tracing::warn!(
-                "{peer} and this node do not take each other for nodes ({error}): all need the same --cluster-secret, or certificates of the same --tls-ca"
+                "inter-node authentication with {peer} failed ({error}); all nodes need the same \
+                 --cluster-secret, or certificates signed by the same --tls-ca"
             );
         }
     }
@@ -324,7 +331,8 @@ impl<M: Field + 'static> Peers<M> {
         if !is_one_blank && !self.is_of_cluster(from) && self.may_warn() {
             let (node, of_node, own) = (from.node_id, from.cluster_id, self.own().cluster_id);
             tracing::warn!(
-                "node {node} is of cluster {of_node}, and this one of {own}: one of the two has a wrong data directory, or a wrong address in --controllers"
+                "rejected node {node}: it belongs to cluster {of_node}, but this node belongs to cluster \
+                 {own}; check the data directories of both nodes and the addresses in --controllers"
             );
         }
         if self.is_of_cluster(from) { Some(FRAME_BYTES) } else { is_one_blank.then_some(BLANK_FRAME_BYTES) }

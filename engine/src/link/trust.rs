@@ -1,8 +1,8 @@
-//! How nodes know each other for nodes: by TLS with certificates both ways.
+//! Inter-node authentication with mutual TLS.
 //!
-//! The invariant: no frame is read from a peer whose certificate is not signed by whom the cluster trusts, or lacks [`NODE_NAME`].
-//! Clients may have certificates of the same authority, and so its signature alone is not enough. Every node is trusted alike: one
-//! can say that it is another.
+//! Invariant: frames are read only from peers whose certificate is signed by a trusted CA and contains [`NODE_NAME`].
+//! The signature is not sufficient, because clients may hold certificates from the same CA. All nodes are trusted
+//! equally, so one node can impersonate another.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,17 +14,18 @@ use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
 use crate::io::Stream;
 
-/// The DNS name that every node's certificate has among its alternative names, whatever its address is.
+/// The DNS name that every node certificate must have as a subject alternative name, regardless of the node's address.
 pub const NODE_NAME: &str = "corelog-node";
 
-/// What a node shows and believes, at both ends of a connection. Clones share it. By default it is nothing: everyone is believed.
+/// The TLS configuration for inbound and outbound inter-node connections, shared by all clones. The default has no TLS
+/// and accepts every peer.
 #[derive(Clone, Default)]
 pub struct Trust {
     configs: Arc<Mutex<Option<Configs>>>,
     witness: Arc<OnceLock<Witness>>,
 }
 
-/// Is told from where a peer has come that is not taken for a node, and why.
+/// A callback that receives the address of a peer that failed authentication, and the reason.
 type Witness = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
 
 impl fmt::Debug for Trust {
@@ -33,51 +34,51 @@ impl fmt::Debug for Trust {
     }
 }
 
-/// The server's has to require a certificate of the client.
+/// The TLS server and client configurations. The server configuration must require a client certificate.
 type Configs = (Arc<ServerConfig>, Arc<ClientConfig>);
 
 impl Trust {
-    /// These hold for new connections from now on.
+    /// Replaces the TLS configuration used for new connections.
     pub fn set(&self, configs: Configs) {
-        *self.configs.lock().expect("no holder of the lock panics") = Some(configs);
+        *self.configs.lock().expect("the TLS configuration mutex must not be poisoned") = Some(configs);
     }
 
-    /// Has `witness` told of each peer that is turned away from now on. It must not block.
+    /// Registers a callback for peers that fail authentication. The callback must not block.
     ///
     /// # Panics
-    /// If there is one already.
+    /// Panics if a callback is already registered.
     pub fn set_witness(&self, witness: impl Fn(SocketAddr, &str) + Send + Sync + 'static) {
-        assert!(self.witness.set(Box::new(witness)).is_ok(), "there is one witness");
+        assert!(self.witness.set(Box::new(witness)).is_ok(), "an authentication failure callback is already registered");
     }
 
-    /// A peer has failed [`meet`]. One that has only left is no news.
+    /// Reports an error from [`authenticate`] to the callback. Plain disconnects are not reported.
     pub(super) fn tell(&self, peer: SocketAddr, error: &io::Error) {
         if let Some(witness) = self.witness.get().filter(|_| error.kind() == io::ErrorKind::InvalidData) {
             witness(peer, &error.to_string());
         }
     }
 
-    /// `stream`, which this node has opened, under TLS if there is any. [`meet`] comes next.
+    /// Enables TLS on an outbound connection, if TLS is configured. Call [`authenticate`] next.
     pub(super) fn as_client(&self, stream: Stream) -> io::Result<Stream> {
         let Some((_, config)) = self.configs() else { return Ok(stream) };
         Ok(stream.with_tls(ClientConnection::new(config, node_name()).map_err(io::Error::other)?))
     }
 
-    /// Likewise one that it has accepted.
+    /// Enables TLS on an inbound connection, if TLS is configured.
     pub(super) fn as_server(&self, stream: Stream) -> io::Result<Stream> {
         let Some((config, _)) = self.configs() else { return Ok(stream) };
         Ok(stream.with_tls(ServerConnection::new(config).map_err(io::Error::other)?))
     }
 
     fn configs(&self) -> Option<Configs> {
-        self.configs.lock().expect("no holder of the lock panics").clone()
+        self.configs.lock().expect("the TLS configuration mutex must not be poisoned").clone()
     }
 }
 
-/// Completes when the peer has shown that it is a node, or without TLS at once.
+/// Performs the TLS handshake and verifies that the peer has a node certificate. Succeeds immediately without TLS.
 ///
 /// # Errors
-/// `InvalidData` if it has shown something else.
+/// Returns `InvalidData` if the peer fails authentication.
 pub(super) async fn meet(stream: &Stream) -> io::Result<()> {
     if !stream.has_tls() {
         return Ok(());
@@ -85,16 +86,16 @@ pub(super) async fn meet(stream: &Stream) -> io::Result<()> {
     stream.handshake().await?;
     match stream.peer_certificates().first().is_some_and(is_of_node) {
         true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, format!("its certificate lacks the name {NODE_NAME}"))),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, format!("the peer's certificate does not have the subject alternative name {NODE_NAME}"))),
     }
 }
 
-/// Whether it has [`NODE_NAME`].
+/// Returns true if `certificate` is valid for [`NODE_NAME`].
 pub fn is_of_node(certificate: &CertificateDer<'_>) -> bool {
     let parsed = ParsedCertificate::try_from(certificate);
     parsed.and_then(|parsed| rustls::client::verify_server_name(&parsed, &node_name())).is_ok()
 }
 
 fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("it is a name of the DNS")
+    ServerName::try_from(NODE_NAME).expect("NODE_NAME must be a valid DNS name")
 }

@@ -1,13 +1,13 @@
-//! The log: where acknowledged records live.
+//! Durable storage of partition logs.
 //!
-//! A core has one [`journal`], shared by all its partitions: appends of many partitions go to stable storage
-//! in one write. Behind it each partition's [`Log`] drains its bytes into [`segment`] files, which are
-//! Kafka's own format; a [`checkpoint`] says how far that got, and the journal's files are then used again. Large
-//! appends may go [`direct`]ly to their segment: then the journal holds where they are.
-//! [`recovery`] is the way back: checkpoint, then journal.
+//! Each shard has one [`journal`], a write-ahead log shared by all its partitions, so that one disk write makes the
+//! appends of many partitions durable. In the background, each partition's [`Log`] is *drained*: its batches are copied
+//! into [`segment`] files in Kafka's format. A [`checkpoint`] records how far the drain has got, after which journal
+//! files are reused. Large appends can be written [`direct`]ly to their segment, and the journal then stores only their
+//! location. At startup, [`recovery`] loads the checkpoint and replays the journal.
 //!
-//! Invariant: a byte that was acknowledged is in a durable journal group or in a flushed segment that the
-//! checkpoint names, at every moment. This module knows no replicas, no leaders and no clients.
+//! Invariant: every acknowledged byte is at all times in a durable commit group of the journal, or in a flushed segment
+//! that the checkpoint lists. This module knows nothing about replicas, leaders or clients.
 
 // Each folder imports only from the folders before it in this list, which `engine/tests/tidy.rs` enforces:
 // journal, producers, segment, recovery, partition, maintenance.
@@ -26,7 +26,7 @@ pub use recovery::log_checkpoint::Committed;
 use crate::link::field::fields;
 use crate::protocol::Uuid;
 
-/// A partition, bound to the topic's id: a topic made again under the same name is another one.
+/// Identifies a partition by topic id, so a topic recreated under the same name has different partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId {
     /// The topic's id.

@@ -1,8 +1,7 @@
-//! ACLs: what is kept of them, and what they allow (`StandardAuthorizer`).
+//! Stores and evaluates ACLs, with the semantics of Kafka's `StandardAuthorizer`.
 //!
-//! An ACL binds a rule (who, from where, which operation, allowed or denied) to a resource pattern. The
-//! invariant: what is in the set is what [`Acls::decide`] obeys. It does not know super users, nor what
-//! happens when no ACL is found: that is the authorizer's setting.
+//! An ACL binds a rule (principal, host, operation, permission) to a resource pattern. [`Acls::authorize`] considers
+//! exactly the stored ACLs. Super users and the default for resources without ACLs are left to the authorizer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,16 +10,16 @@ use std::sync::Arc;
 use super::Map;
 use super::quotas::address;
 
-/// The name that stands for every resource of a type, in a literal pattern.
+/// The literal pattern name that matches every resource of a type.
 pub(crate) const WILDCARD: &str = "*";
-/// The one resource of the type CLUSTER.
+/// The name of the only resource of type CLUSTER.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
-/// Every principal of the type User.
+/// The wildcard principal, which matches every user.
 pub(crate) const ANY_USER: &str = "User:*";
-/// So many rules are looked through faster than those of one principal are found.
+/// Up to this many rules, a linear scan is faster than a lookup by principal.
 const FEW_RULES: usize = 8;
 
-/// Declares a set of names with the codes that messages give them.
+/// Declares an enum whose discriminants are Kafka's wire codes, with conversions in both directions.
 macro_rules! codes {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $code:literal,)* }) => {
         $(#[$doc])*
@@ -31,7 +30,7 @@ macro_rules! codes {
         }
 
         impl $name {
-            /// That of a code.
+            /// Returns the variant with this wire code, or `None` if there is none.
             pub fn from_code(code: i8) -> Option<$name> {
                 match code {
                     $($code => Some($name::$variant),)*
@@ -39,7 +38,7 @@ macro_rules! codes {
                 }
             }
 
-            /// Its code.
+            /// Returns the wire code.
             pub fn code(self) -> i8 {
                 self as i8
             }
@@ -48,7 +47,7 @@ macro_rules! codes {
 }
 
 codes! {
-    /// What is protected (`ResourceType`).
+    /// The type of resource that an ACL protects (Kafka's `ResourceType`).
     ResourceType {
         /// A topic, by name.
         Topic = 2,
@@ -60,129 +59,129 @@ codes! {
         TransactionalId = 5,
         /// A delegation token.
         DelegationToken = 6,
-        /// A user, as owner of tokens.
+        /// A user, as the owner of delegation tokens.
         User = 7,
     }
 }
 
 codes! {
-    /// How a pattern's name is compared (`PatternType`).
+    /// How a pattern's name is matched against resource names (Kafka's `PatternType`).
     PatternType {
-        /// It is the resource's name, or [`WILDCARD`].
+        /// Matches the exact name, or every name if the pattern is [`WILDCARD`].
         Literal = 3,
-        /// The resource's name begins with it.
+        /// Matches resource names that start with the pattern.
         Prefixed = 4,
     }
 }
 
 codes! {
-    /// What is done to a resource (`AclOperation`).
+    /// An operation that an ACL allows or denies (Kafka's `AclOperation`).
     Operation {
-        /// Everything.
+        /// Matches every operation.
         All = 2,
-        /// READ.
+        /// Consuming from a topic, or taking part in a group.
         Read = 3,
-        /// WRITE.
+        /// Producing to a topic, or using a transactional id.
         Write = 4,
-        /// CREATE.
+        /// Creating topics.
         Create = 5,
-        /// DELETE.
+        /// Deleting topics, records or groups.
         Delete = 6,
-        /// ALTER.
+        /// Modifying a resource, such as adding partitions or changing ACLs.
         Alter = 7,
-        /// DESCRIBE.
+        /// Reading a resource's metadata.
         Describe = 8,
-        /// CLUSTER_ACTION.
+        /// Sending inter-broker requests.
         ClusterAction = 9,
-        /// DESCRIBE_CONFIGS.
+        /// Reading a resource's configs.
         DescribeConfigs = 10,
-        /// ALTER_CONFIGS.
+        /// Changing a resource's configs.
         AlterConfigs = 11,
-        /// IDEMPOTENT_WRITE.
+        /// Producing idempotently.
         IdempotentWrite = 12,
-        /// CREATE_TOKENS.
+        /// Creating delegation tokens for another user.
         CreateTokens = 13,
-        /// DESCRIBE_TOKENS.
+        /// Describing another user's delegation tokens.
         DescribeTokens = 14,
-        /// TWO_PHASE_COMMIT.
+        /// Using two-phase commit with a transactional id (KIP-939).
         TwoPhaseCommit = 15,
     }
 }
 
 codes! {
-    /// Whether a rule allows or forbids (`AclPermissionType`).
+    /// Whether a rule allows or denies (Kafka's `AclPermissionType`).
     Permission {
-        /// Forbidden, whatever else allows it.
+        /// Denies the operation, overriding any allow rule.
         Deny = 2,
-        /// Allowed.
+        /// Allows the operation unless another rule denies it.
         Allow = 3,
     }
 }
 
-/// What a rule is about.
+/// The resources that an ACL applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ResourcePattern {
     /// The resource's type.
     pub kind: ResourceType,
-    /// How the name is compared.
+    /// Whether `name` is a literal name or a prefix.
     pub pattern: PatternType,
-    /// The name.
+    /// The resource name, prefix or wildcard.
     pub name: String,
 }
 
-/// Who may do what, or may not.
+/// Allows or denies an operation for a principal and host (Kafka's `AccessControlEntry`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AclRule {
-    /// `Type:name`; `User:*` is every user.
+    /// The principal as `Type:name`. `User:*` matches every user.
     pub principal: String,
-    /// The client's address, or `*`.
+    /// The client's IP address, or `*` for any.
     pub host: String,
-    /// The operation.
+    /// The operation that the rule covers.
     pub operation: Operation,
-    /// Whether it is allowed.
+    /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
 
-/// One ACL.
+/// One ACL: a rule bound to a resource pattern.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AclBinding {
-    /// What it is about.
+    /// The resources that the rule applies to.
     pub resource: ResourcePattern,
-    /// The rule.
+    /// The principal, host, operation and permission.
     pub rule: AclRule,
 }
 
-/// Which patterns a filter wants.
+/// How an ACL filter selects resource patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PatternFilter {
     /// Patterns of any type with exactly the filter's name.
     Any,
-    /// All patterns that are about the resource of that name.
+    /// All patterns that apply to the named resource, including wildcards and prefixes.
     Match,
-    /// Patterns of this type.
+    /// Patterns of this type with exactly the filter's name.
     Of(PatternType),
 }
 
-/// Which ACLs are meant; `None` stands for all.
+/// Selects ACLs to describe or delete. A field that is `None` matches any value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AclFilter {
-    /// The resource's type.
+    /// The resource type to match.
     pub kind: Option<ResourceType>,
-    /// The name.
+    /// The resource name to match.
     pub name: Option<String>,
-    /// How the name is compared.
+    /// How `name` is matched against resource patterns.
     pub pattern: PatternFilter,
-    /// The principal.
+    /// The exact principal to match.
     pub principal: Option<String>,
-    /// The host.
+    /// The exact host to match.
     pub host: Option<String>,
-    /// The operation.
+    /// The exact operation to match.
     pub operation: Option<Operation>,
-    /// The permission.
+    /// The permission type to match.
     pub permission: Option<Permission>,
 }
 
-/// Means all of them.
+/// The filter that matches every ACL.
 static EVERY_ACL: AclFilter = AclFilter {
     kind: None,
     name: None,
@@ -194,7 +193,7 @@ static EVERY_ACL: AclFilter = AclFilter {
 };
 
 impl AclFilter {
-    /// The name, if no other one is meant.
+    /// Returns the filter's name if only patterns with exactly that name can match.
     pub(crate) fn exact_name(&self) -> Option<&String> {
         self.name.as_ref().filter(|_| self.pattern != PatternFilter::Match)
     }
@@ -220,32 +219,32 @@ impl AclFilter {
     }
 }
 
-/// What the ACLs say of one action.
+/// The result of evaluating the ACLs for one operation on a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// A rule allows it and none forbids it.
+    /// A rule allows the operation and none denies it.
     Allowed,
-    /// A rule forbids it.
+    /// A rule denies the operation.
     Denied,
-    /// There are ACLs about the resource, but none about this action.
+    /// The resource has ACLs, but none matches this client and operation.
     NoRule,
-    /// There is no ACL about the resource at all.
+    /// No ACL applies to the resource.
     NoAcl,
 }
 
-/// Who asks.
+/// The client being authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subject<'a> {
-    /// `Type:name`.
+    /// The client's principal, as `Type:name`.
     pub principal: &'a str,
     /// The client's address.
     pub host: &'a str,
 }
 
-/// The rules about resources of one kind, by name.
+/// The rules of one resource type and pattern type, by pattern name.
 type RulesByName = Map<String, Arc<BTreeSet<AclRule>>>;
 
-/// All ACLs, by what they are about. A clone shares the rules.
+/// All ACLs, indexed by resource pattern. Clones share the rules.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Acls {
     patterns: BTreeMap<(ResourceType, PatternType), RulesByName>,
@@ -253,22 +252,22 @@ pub struct Acls {
 }
 
 impl Acls {
-    /// How many there are.
+    /// Returns the number of ACLs.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no ACLs.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// All of them, by type, pattern and name.
+    /// Iterates over all ACLs, ordered by resource type, pattern type and name.
     pub fn iter(&self) -> impl Iterator<Item = AclBinding> + '_ {
         self.matching(&EVERY_ACL)
     }
 
-    /// Those that a filter means, in the same order.
+    /// Iterates over the ACLs that match `filter`, ordered by resource type, pattern type and name.
     pub fn matching<'a>(&'a self, filter: &'a AclFilter) -> impl Iterator<Item = AclBinding> + 'a {
         let kinds = self.patterns.iter().filter(|((kind, pattern), _)| filter.means_kind(*kind, *pattern));
         kinds.flat_map(move |(&(kind, pattern), names)| {
@@ -283,26 +282,26 @@ impl Acls {
         })
     }
 
-    /// Whether it is there.
+    /// Returns true if exactly this ACL exists.
     pub(crate) fn contains(&self, binding: &AclBinding) -> bool {
         let resource = &binding.resource;
         let names = self.patterns.get(&(resource.kind, resource.pattern));
         names.and_then(|names| names.get(&resource.name)).is_some_and(|rules| rules.contains(&binding.rule))
     }
 
-    /// Adds one; no matter if it is there.
+    /// Adds an ACL. Does nothing if it already exists.
     pub(super) fn insert(&mut self, binding: &AclBinding) {
         let resource = &binding.resource;
         let names = self.patterns.entry((resource.kind, resource.pattern)).or_default();
-        // In its place, or all rules of the resource would be copied for each.
+        // Update in place, so that the resource's rules are not copied on every insertion.
         if !names.contains_key(&resource.name) {
             names.insert_mut(resource.name.clone(), Arc::default());
         }
-        let rules = names.get_mut(&resource.name).expect("it was just put there");
+        let rules = names.get_mut(&resource.name).expect("the resource has an entry after insertion");
         self.count += usize::from(Arc::make_mut(rules).insert(binding.rule.clone()));
     }
 
-    /// Removes one; no matter if it is not there.
+    /// Removes an ACL if it exists.
     pub(super) fn remove(&mut self, binding: &AclBinding) {
         let resource = &binding.resource;
         let Some(names) = self.patterns.get_mut(&(resource.kind, resource.pattern)) else { return };
@@ -313,7 +312,7 @@ impl Acls {
         }
     }
 
-    /// Whether `subject` may do `operation` to the resource.
+    /// Evaluates whether `subject` may perform `operation` on the named resource.
     pub fn decide(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
         let mut decision = Decision::NoAcl;
         for rules in self.about(kind, name) {
@@ -330,7 +329,7 @@ impl Acls {
         decision
     }
 
-    /// The rules of all patterns that are about the resource.
+    /// Returns the rule sets of all patterns that match the resource.
     fn about(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &BTreeSet<AclRule>> {
         let literal = self.patterns.get(&(kind, PatternType::Literal));
         let exact = literal.and_then(|names| names.get(name));
@@ -340,8 +339,8 @@ impl Acls {
         exact.into_iter().chain(wildcard).chain(prefixes).map(|rules| &**rules)
     }
 
-    /// Whether `subject` may do `operation` to some resource of the type (`Authorizer.authorizeByResourceType`):
-    /// a pattern allows it that no denying pattern covers.
+    /// Returns true if `subject` may perform `operation` on at least one resource of the type, that is, if some allow
+    /// pattern is not covered by a deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
     pub fn allows_on_any(&self, subject: Subject<'_>, kind: ResourceType, operation: Operation) -> bool {
         let is_meant = |rule: &AclRule, permission| {
             rule.permission == permission
@@ -366,8 +365,8 @@ impl Acls {
     }
 }
 
-/// The entries whose keys are prefixes of `name`. Each look at the map either finds one or skips all keys that
-/// differ from `name` at the same place.
+/// Returns the entries whose keys are prefixes of `name`. Each map lookup either finds one or skips all keys that
+/// diverge from `name` at the same position.
 fn prefixes_of<'a, V>(names: &'a Map<String, V>, name: &str) -> Vec<&'a V> {
     let mut found = Vec::new();
     let mut upper = Bound::Included(name);
@@ -389,7 +388,7 @@ fn common_prefix<'a>(other: &str, name: &'a str) -> &'a str {
     &name[..len]
 }
 
-/// What a pattern's rules say: a denial wins.
+/// Evaluates one pattern's rules. Deny takes precedence; `None` means that no rule matches.
 fn judge(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operation) -> Option<Permission> {
     let is_meant = |rule: &&AclRule| is_subject(rule, subject) && covers(rule, operation);
     if rules.len() <= FEW_RULES {
@@ -399,7 +398,7 @@ fn judge(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operation) 
     of_subject.filter(is_meant).map(|rule| rule.permission).min()
 }
 
-/// One principal's rules, which stand together, however many others there are.
+/// Returns one principal's rules by range lookup. They are adjacent in sort order.
 fn rules_of<'r>(rules: &'r BTreeSet<AclRule>, principal: &'r str) -> impl Iterator<Item = &'r AclRule> {
     let first = AclRule {
         principal: principal.to_owned(),
@@ -415,13 +414,14 @@ fn is_subject(rule: &AclRule, subject: Subject<'_>) -> bool {
     is_principal && (rule.host == WILDCARD || rule.host == subject.host || is_other_text(&rule.host, subject.host))
 }
 
-/// Whether a rule names the client's address by another of its texts. Kafka writes `::1` as `0:0:0:0:0:0:0:1`.
+/// Returns true if `host` is the client's address in another notation. For example, Kafka writes `::1` as
+/// `0:0:0:0:0:0:0:1`.
 fn is_other_text(host: &str, client: &str) -> bool {
     host.contains(':') && address(host).is_some_and(|named| Some(named) == address(client))
 }
 
-/// Whether a rule is about an operation. To be allowed to read, write, delete or alter is to be allowed to
-/// describe; to be forbidden to is not to be forbidden to describe.
+/// Returns true if the rule applies to `operation`. Allowing Read, Write, Delete or Alter implies Describe, and
+/// allowing AlterConfigs implies DescribeConfigs. Deny rules imply nothing.
 fn covers(rule: &AclRule, operation: Operation) -> bool {
     use Operation as O;
     if rule.operation == O::All || rule.operation == operation {
@@ -556,7 +556,7 @@ mod tests {
         assert_eq!(decide(Operation::Read), Decision::Denied);
     }
 
-    /// The walk over the map finds what trying each prefix finds.
+    /// Compares `prefixes_of` with a brute-force search.
     #[test]
     fn prefixes_are_found_however_keys_lie() {
         let keys = ["", "a", "aa", "aab", "aac", "ab", "abc", "abcd", "abd", "b", "é", "éa", "zz"];

@@ -1,40 +1,42 @@
-//! The brokers of the cluster: each as it registered at its last start, and whether it counts as alive.
+//! Metadata about the cluster's nodes: broker registrations, fencing status and quorum voters.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::protocol::Uuid;
 
-/// The name of the listener by which nodes reach each other.
+/// The name of the listener for traffic between nodes.
 pub const CLUSTER_LISTENER: &str = "CLUSTER";
 
 /// The name of the listener for `bootstrap.controllers`.
 pub const CONTROLLER_LISTENER: &str = "CONTROLLER";
 
-/// As what clients reach a node; the numbers are those of DescribeCluster (KIP-919).
+/// The role in which a node serves clients. The discriminants are DescribeCluster's codes (KIP-919).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndpointType {
-    /// It serves all APIs.
+    /// A broker endpoint, which serves all APIs.
     Broker = 1,
-    /// It serves those that the controller answers, and names no topics.
+    /// A controller endpoint, which serves only controller APIs and lists no topics.
     Controller = 2,
 }
 
-/// What a voter or a broker has last said of itself.
+/// The information that a voter or broker last reported about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Profile {
-    /// The levels of each feature that its build supports.
+    /// The range of levels that the node's build supports, by feature name.
     pub features: BTreeMap<String, RangeInclusive<i16>>,
-    /// Where clients reach it as a controller, if anywhere.
+    /// The node's controller endpoint for clients, if it has one.
     pub controller_endpoint: Option<Endpoint>,
-    /// Of a broker: a number on its disk, which grows while it runs. A disk with a smaller one is an older copy.
+    /// A counter stored on a broker's disk that increases while the broker runs. A disk with a lower value was restored
+    /// from an older copy.
     pub age: u64,
     /// The minimum ISR sizes in the node's static configuration, by setting name.
     pub static_min_isr: BTreeMap<String, i16>,
 }
 
 impl Profile {
-    /// Whether it can run with that level. Level 0 is to be without the feature.
+    /// Returns true if the node supports `feature` at `level`. An unknown feature is supported only at level 0
+    /// (disabled).
     pub fn supports(&self, feature: &str, level: i16) -> bool {
         self.features.get(feature).map_or(level == 0, |levels| levels.contains(&level))
     }
@@ -43,90 +45,91 @@ impl Profile {
 /// A voter of the metadata quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voter {
-    /// The data directory that has its log: with another one its node has no vote.
+    /// The id of the data directory that holds the voter's log. The node cannot vote with any other directory.
     pub directory_id: Uuid,
-    /// Where other nodes reach it, as `HOST:PORT`.
+    /// The address at which other nodes reach the voter, as `HOST:PORT`.
     pub address: String,
 }
 
-/// Where clients reach a broker.
+/// The advertised address of one listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The listener's name.
     pub listener: String,
-    /// The host that clients are told to connect to.
+    /// The advertised host name or IP address.
     pub host: String,
-    /// Its port.
+    /// The advertised port.
     pub port: u16,
 }
 
 impl Endpoint {
-    /// As `HOST:PORT`.
+    /// Formats the endpoint as `HOST:PORT`.
     pub fn address(&self) -> String {
         address(&self.host, self.port)
     }
 }
 
-/// As `HOST:PORT`; an address of IPv6 stands in brackets.
+/// Formats `HOST:PORT`, with an IPv6 address in brackets.
 pub fn address(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// A broker.
+/// A broker's registration and current status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Broker {
-    /// Its id.
+    /// The broker id.
     pub id: i32,
-    /// Another one at each start.
+    /// Identifies the broker process. Changes on every start.
     pub incarnation: Uuid,
-    /// One for each listener.
+    /// The advertised endpoint of each listener.
     pub endpoints: Vec<Endpoint>,
-    /// Where it stands (`broker.rack`).
+    /// The broker's rack (`broker.rack`).
     pub rack: Option<String>,
-    /// How many cores its partitions are dealt out to.
+    /// The number of shards (cores) over which the broker distributes its partitions.
     pub shards: u32,
-    /// Above the offset of every image without this registration; 0 of a broker that is alone.
+    /// The broker epoch, which is greater than the offset of every image before this registration. 0 in single-node
+    /// mode.
     pub epoch: i64,
-    /// The ids of its data directories; none of a broker that is alone.
+    /// The ids of the broker's data directories. Empty in single-node mode.
     pub directories: Vec<Uuid>,
-    /// What changes while it runs.
+    /// The fencing status, which changes while the broker runs.
     pub standing: Standing,
 }
 
 impl Broker {
-    /// Where other nodes reach it; `None` if it is alone.
+    /// Returns the address at which other nodes reach the broker, or `None` in single-node mode.
     pub fn cluster_address(&self) -> Option<String> {
         self.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER).map(Endpoint::address)
     }
 }
 
-/// What the controller holds of a broker's life.
+/// The controller's view of a broker's liveness.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Why it may neither be elected nor join an ISR, if so.
+    /// The reason why the broker is fenced, or `None`. A fenced broker cannot be elected or join an ISR.
     pub fence: Option<Fence>,
-    /// It was heard again after its ports had refused connections, as behind a firewall that rejects. Until it restarts only its
-    /// lease tells that it is dead.
+    /// Whether the broker proved alive after its ports refused connections, for example because of a firewall. Until it
+    /// restarts, only lease expiry is taken as evidence of failure.
     pub outlived_refusal: bool,
 }
 
 /// Why a broker is fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fence {
-    /// It has registered, and has not said yet that it is ready.
+    /// The broker has registered but has not reported that it is ready.
     Starting = 1,
-    /// Its lease has run out.
+    /// The broker's lease expired.
     Silent = 2,
-    /// Its ports refuse connections.
+    /// The broker's ports refuse connections.
     Refused = 3,
-    /// Another process has its data directory now.
+    /// A new process has taken over the broker's data directory.
     Restarted = 4,
-    /// It is about to stop.
+    /// The broker is in controlled shutdown.
     Stopping = 5,
 }
 
 impl Fence {
-    /// That of a number in a record.
+    /// Parses the code stored in a metadata record.
     pub(super) fn from_code(code: u8) -> Option<Fence> {
         let all = [Fence::Starting, Fence::Silent, Fence::Refused, Fence::Restarted, Fence::Stopping];
         all.into_iter().find(|fence| *fence as u8 == code)

@@ -1,4 +1,5 @@
-//! What records change of an image, so that whoever follows images looks at that alone.
+//! Summarizes which parts of the image some records change, so that consumers of images need to revisit only those
+//! parts.
 
 use std::collections::BTreeSet;
 
@@ -7,21 +8,21 @@ use super::image::MetadataImage;
 use super::records::MetadataRecord;
 use crate::protocol::Uuid;
 
-/// What is not the same in two images.
+/// The parts of the metadata that differ between two images.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataDelta {
-    /// Topics that were made, changed or removed.
+    /// The ids of the topics that were created, changed or deleted.
     pub topics: BTreeSet<Uuid>,
-    /// Whether anything was set for brokers: topics may have other values in force.
+    /// Whether broker configs changed, which may change the effective configs of topics.
     pub has_broker_configs: bool,
-    /// Whether a broker has registered, or was fenced or unfenced. Leaders have to learn that, also if no partition has changed.
+    /// Whether a broker's registration or fencing changed. Leaders need to know even if no partition changed.
     pub has_brokers: bool,
-    /// Groups of which settings were changed.
+    /// The ids of the groups whose configs changed.
     pub groups: BTreeSet<String>,
 }
 
 impl MetadataDelta {
-    /// Adds a later one.
+    /// Merges a later delta into this one.
     pub(crate) fn add(&mut self, later: &MetadataDelta) {
         let MetadataDelta { topics, has_broker_configs, has_brokers, groups } = later;
         self.topics.extend(topics);
@@ -30,7 +31,7 @@ impl MetadataDelta {
         self.groups.extend(groups.iter().cloned());
     }
 
-    /// Adds all that may differ between two images, where a snapshot stands for the records between them.
+    /// Adds everything that may differ between two images. Used when a snapshot replaces the records between them.
     pub(crate) fn note_jump(&mut self, before: &MetadataImage, after: &MetadataImage) {
         for (one, other) in [(before, after), (after, before)] {
             self.topics
@@ -59,7 +60,7 @@ impl MetadataDelta {
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
                 self.groups.insert(resource.clone());
             }
-            // No core derives anything from these that it would have to change: it looks them up in the image when it needs them.
+            // Shards derive no state from these records; they read the image on demand.
             MetadataRecord::Cluster { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::Profile { .. }

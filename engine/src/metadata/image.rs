@@ -1,8 +1,8 @@
-//! The metadata image: what the cluster is, as of one record of the metadata log.
+//! The metadata image: the state of the cluster at one offset of the metadata log.
 //!
-//! An image is its records applied in order, and nothing else. It never changes; a new one shares with the old one what
-//! did not change, so that a change costs its own size. Every core holds the newest that it has applied. It knows neither
-//! files nor connections.
+//! An image is exactly the result of applying the records in order. A published image is immutable. Its successor
+//! shares all unchanged data, so the cost of an update is proportional to the change. Each core holds the latest image
+//! that it has applied. This module does no I/O.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,63 +23,65 @@ use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
 use crate::protocol::Uuid;
 
-/// So many topics that were deleted last are remembered, for what a crash has left of them: more than are deleted at once.
+/// The number of recently deleted topic ids kept to recognize directories left by a crash. Larger than the number
+/// deleted at once.
 const DELETED_TOPICS: usize = 10_000;
 
-/// What a setting takes besides its names and value, in bytes: an estimate between those that have a map of their own and
-/// those that share one.
+/// Estimated memory overhead of one setting in bytes, excluding its names and value. An average over settings with
+/// their own map and those that share one.
 const SETTING_BYTES: usize = 500;
 
-/// What the cluster is.
+/// The cluster's metadata at one offset of the metadata log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MetadataImage {
-    /// The metadata log's offset of the last record that is in the image; −1 for none.
+    /// The offset of the last metadata record applied, or −1 if none.
     pub offset: i64,
     /// The cluster's id, as clients see it.
     pub cluster_id: String,
     /// Topics by id.
     pub topics: Map<Uuid, Arc<Topic>>,
-    /// How many partitions all topics have.
+    /// The total number of partitions of all topics.
     pub partition_count: usize,
-    /// Ids of topics that were deleted, the last ones: nothing but this tells a directory that is left of one from those of a
-    /// topic that the log has lost.
+    /// The ids of recently deleted topics. This is the only way to distinguish a deleted topic's leftover directory
+    /// from that of a topic lost from the metadata log.
     pub deleted: Arc<VecDeque<Uuid>>,
-    /// Ids by name.
+    /// Topic ids by topic name.
     pub names: Map<String, Uuid>,
-    /// Of the names that have a '.' or '_': (as metrics have it, the name itself).
+    /// An index for detecting name collisions: (name with '.' replaced by '_', actual name) for each topic name that
+    /// contains either character.
     metric_names: Map<(String, String), ()>,
     /// The brokers by id.
     pub brokers: BTreeMap<i32, Arc<Broker>>,
-    /// The voters of the quorum by their nodes; none of a broker that is alone.
+    /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
-    /// What voters and brokers of a cluster have said of themselves.
+    /// The information last reported by each voter and broker, by node id.
     pub profiles: Map<i32, Profile>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
-    /// Dynamic configs of single brokers.
+    /// Per-broker dynamic configs, by broker id.
     pub broker_configs: BTreeMap<i32, BTreeMap<String, String>>,
-    /// The first producer id that no block has taken yet.
+    /// The first producer id that has not been allocated.
     pub next_producer_id: i64,
-    /// Who may do what.
+    /// All ACLs of the cluster.
     pub acls: Acls,
-    /// How much clients may use.
+    /// The client quotas, by entity.
     pub quotas: Quotas,
     /// Users' SCRAM credentials.
     pub scram: Credentials,
-    /// From which the salts of users that there are not are made; empty until a broker serves SCRAM.
+    /// The secret from which fake salts for unknown users are derived. Empty until a broker enables SCRAM.
     pub scram_secret: Secret,
-    /// Delegation tokens, also some that have expired.
+    /// Delegation tokens by id, including expired ones that have not been deleted yet.
     pub tokens: Tokens,
-    /// Levels of features that were finalised by request; [`super::features::level`] knows the others.
+    /// The feature levels set by UpdateFeatures. [`super::features::level`] supplies defaults for the others.
     pub features: BTreeMap<String, i16>,
-    /// Configs of groups and of subscriptions to metrics, by kind and name.
+    /// The configs of groups and client metrics subscriptions, by resource type and name.
     pub resource_configs: Map<(ResourceKind, String), BTreeMap<String, String>>,
-    /// What configs, ACLs, quotas and credentials take, some bytes for each and what their names and values have.
+    /// Estimated memory use of all configs, ACLs, quotas and credentials, in bytes.
     pub(crate) setting_bytes: usize,
 }
 
 impl Default for MetadataImage {
-    /// The image before the first record.
+    /// Returns the empty image, with no records applied.
     fn default() -> MetadataImage {
         MetadataImage {
             offset: -1,
@@ -107,53 +109,53 @@ impl Default for MetadataImage {
     }
 }
 
-/// A topic.
+/// The metadata of one topic.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Topic {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// Its id, for ever.
+    /// The topic id, which never changes.
     pub id: Uuid,
-    /// Its partitions by index.
+    /// The state of each partition, by index.
     pub partitions: Vec<PartitionState>,
-    /// What was set for it, under Kafka's names.
+    /// The topic's config overrides.
     pub configs: BTreeMap<String, String>,
 }
 
 impl MetadataImage {
-    /// The topic of that name.
+    /// Looks up a topic by name.
     pub fn topic(&self, name: &str) -> Option<&Arc<Topic>> {
         self.topics.get(self.names.get(name)?)
     }
 
-    /// Whether there is such a partition.
+    /// Returns true if the partition exists.
     pub(crate) fn has_partition(&self, topic_id: Uuid, partition: i32) -> bool {
         self.topics.get(&topic_id).is_some_and(|topic| (partition as usize) < topic.partitions.len())
     }
 
-    /// Whether the broker may neither be elected nor join an ISR. So it is with one that is not registered.
+    /// Returns true if the broker is fenced or not registered. Such a broker cannot be elected or join an ISR.
     pub fn is_fenced(&self, broker: i32) -> bool {
         self.brokers.get(&broker).is_none_or(|broker| broker.standing.fence.is_some())
     }
 
-    /// The process that is registered as the broker.
+    /// Returns the incarnation id of the broker's registered process.
     pub fn incarnation(&self, broker: i32) -> Option<Uuid> {
         self.brokers.get(&broker).map(|broker| broker.incarnation)
     }
 
-    /// A topic's `unclean.leader.election.enable`, for who was started with `settings`.
+    /// Returns a topic's effective `unclean.leader.election.enable` on a node with these `settings`.
     pub fn allows_unclean_election(&self, topic: &Topic, settings: &Settings) -> bool {
         const NAME: &str = "unclean.leader.election.enable";
         let own = topic.configs.get(NAME).map(|value| value.trim().eq_ignore_ascii_case("true"));
         own.unwrap_or_else(|| self.broker_values(settings).boolean(NAME))
     }
 
-    /// A partition's state, if there is such a one.
+    /// Returns a partition's state, or `None` if it does not exist.
     pub fn partition(&self, topic_id: Uuid, partition: i32) -> Option<&PartitionState> {
         self.topics.get(&topic_id)?.partitions.get(usize::try_from(partition).ok()?)
     }
 
-    /// A topic whose metrics have the names that a topic of this name would have.
+    /// Returns an existing topic whose name collides with `name` in metrics, where '.' and '_' are equivalent.
     pub(crate) fn twin(&self, name: &str) -> Option<&str> {
         let (flat, _) = metric_name(name)?;
         let from = (flat, String::new());
@@ -162,41 +164,41 @@ impl MetadataImage {
     }
 }
 
-/// Why a record does not fit the image: the log holds what no controller writes.
+/// An inconsistency between a metadata record and the image. A correct controller never writes such a record.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ApplyError {
-    /// The record is about a broker that is not registered.
-    #[error("a record about broker {0}, which is not registered")]
+    /// The record refers to a broker that is not registered.
+    #[error("metadata record refers to unregistered broker {0}")]
     NoBroker(i32),
-    /// The record is about a topic that does not exist.
-    #[error("a record about topic id {0}, which does not exist")]
+    /// The record refers to a topic that does not exist.
+    #[error("metadata record refers to unknown topic id {0}")]
     NoTopic(Uuid),
-    /// The record makes a topic that exists.
-    #[error("a record that makes topic '{name}' with id {id}, of which the name or the id exists")]
+    /// The record creates a topic whose name or id is already in use.
+    #[error("metadata record creates topic '{name}' with id {id}, but the name or id is already in use")]
     TopicExists {
-        /// The name.
+        /// The topic name in the record.
         name: String,
-        /// The id.
+        /// The topic id in the record.
         id: Uuid,
     },
-    /// The record leaves a gap in a topic's partitions.
-    #[error("a record about partition {partition} of topic id {id}, which has fewer partitions")]
+    /// The record would leave a gap in a topic's partition indexes.
+    #[error("metadata record refers to partition {partition} of topic id {id}, which is out of range")]
     NoPartition {
         /// The topic's id.
         id: Uuid,
-        /// The partition.
+        /// The partition index in the record.
         partition: i32,
     },
-    /// The record sets a value that is not valid, and by which records are deleted.
-    #[error("a record with an invalid config: {0}")]
+    /// The record has an invalid retention or cleanup config. Ignoring it could delete data.
+    #[error("metadata record has an invalid config: {0}")]
     InvalidConfig(String),
 }
 
 impl MetadataImage {
-    /// Makes the change of `record`. The offset is the caller's matter.
+    /// Applies one record. The caller updates `offset`.
     ///
     /// # Errors
-    /// If the record does not fit. The image is then of no use.
+    /// Fails if the record is inconsistent with the image, which must then be discarded.
     pub(crate) fn apply(&mut self, record: &MetadataRecord) -> Result<(), ApplyError> {
         let before = self.bytes_of(record);
         self.change(record)?;
@@ -204,7 +206,7 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// What the settings take that `record` sets or removes, as they are now, in bytes.
+    /// Returns the current memory use, in bytes, of the settings that `record` sets or removes.
     fn bytes_of(&self, record: &MetadataRecord) -> usize {
         let bytes =
             |name: &str, value: Option<&String>| value.map_or(0, |value| SETTING_BYTES + name.len() + value.len());
@@ -260,14 +262,14 @@ impl MetadataImage {
                 self.set_partition(*topic_id, *partition, state)?;
             }
             MetadataRecord::RemoveTopic { id } => {
-                // Of a topic that was removed before a snapshot only this record is left in it.
+                // The topic may be unknown: for a deleted topic, a snapshot contains only this record.
                 if let Some(topic) = self.topics.get(id).cloned() {
                     self.partition_count -= topic.partitions.len();
                     self.topics.remove_mut(id);
                     self.names.remove_mut(&topic.name);
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
-                assert_eq!(self.names.size(), self.topics.size(), "each topic has its name");
+                assert_eq!(self.names.size(), self.topics.size(), "the name index has one entry per topic");
                 let deleted = Arc::make_mut(&mut self.deleted);
                 deleted.push_back(*id);
                 deleted.drain(..deleted.len().saturating_sub(DELETED_TOPICS));
@@ -318,21 +320,22 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// A node that is neither a voter nor a broker holds no level of a feature back.
+    /// Drops the node info of a node that is neither a voter nor a broker, so that it no longer blocks feature
+    /// upgrades.
     fn forget_if_gone(&mut self, id: i32) {
         if !self.voters.contains_key(&id) && !self.brokers.contains_key(&id) {
             self.profiles.remove_mut(&id);
         }
     }
 
-    /// Whether all topics that were ever deleted are in [`MetadataImage::deleted`], which keeps so many.
+    /// Returns true if [`MetadataImage::deleted`] is below its size limit, and so lists every topic ever deleted.
     pub(crate) fn knows_all_deletions(&self) -> bool {
         self.deleted.len() < DELETED_TOPICS
     }
 
-    /// Records that make this image from an empty one.
+    /// Returns records that rebuild this image from an empty one.
     pub fn to_records(&self) -> Vec<MetadataRecord> {
-        // All of its fields by name: one that is new has to be thought of here.
+        // Destructure exhaustively, so that a new field cannot be overlooked.
         let MetadataImage {
             offset: _,
             cluster_id,
@@ -434,7 +437,7 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// What was set for a group or a subscription to metrics.
+    /// Returns the configs set for a group or a client metrics subscription.
     pub(crate) fn resource_config(&self, kind: ResourceKind, name: &str) -> Option<&BTreeMap<String, String>> {
         self.resource_configs.get(&(kind, name.to_owned()))
     }
@@ -446,7 +449,7 @@ impl MetadataImage {
         let topic = Topic { name: name.to_owned(), id, partitions: Vec::new(), configs: BTreeMap::new() };
         self.topics.insert_mut(id, Arc::new(topic));
         self.names.insert_mut(name.to_owned(), id);
-        assert_eq!(self.names.size(), self.topics.size(), "each topic has its name");
+        assert_eq!(self.names.size(), self.topics.size(), "the name index has one entry per topic");
         if let Some(name) = metric_name(name) {
             self.metric_names.insert_mut(name, ());
         }
@@ -468,7 +471,7 @@ impl MetadataImage {
     }
 
     fn set_topic_config(&mut self, id: Uuid, name: &str, value: Option<&str>) -> Result<(), ApplyError> {
-        // Alone: settings that need each other arrive one by one.
+        // Validate the config on its own, because interdependent configs arrive in separate records.
         let setting = |value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
         let value = valid(name, value, |value| topic_configs::check_each(&setting(value)))?;
         let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(ApplyError::NoTopic(id))?);
@@ -492,12 +495,12 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// The values in force of the broker that was started with `settings`.
+    /// Returns the effective configs of the local broker, whose static settings are `settings`.
     pub fn broker_values<'a>(&'a self, settings: &'a Settings) -> BrokerValues<'a> {
         self.values_of(settings.node_id, settings)
     }
 
-    /// Those of any broker, if it was started with the same.
+    /// Returns the effective configs of `broker`, assuming that it has the static `settings`.
     pub(crate) fn values_of<'a>(&'a self, broker: i32, settings: &'a Settings) -> BrokerValues<'a> {
         BrokerValues::new(settings, self.broker_configs.get(&broker), &self.cluster_configs)
     }
@@ -518,8 +521,8 @@ impl Topic {
     }
 }
 
-/// A topic's name as metrics have it, with '_' for '.', and the name itself; `None` for one that has neither, and so
-/// shares its metrics with no other.
+/// Returns the key for the collision index: the name with '.' replaced by '_', and the name itself. Returns `None` for
+/// a name with neither character, which cannot collide.
 fn metric_name(name: &str) -> Option<(String, String)> {
     name.contains(['.', '_']).then(|| (name.replace('.', "_"), name.to_owned()))
 }
@@ -531,8 +534,8 @@ fn broker_records(broker: Option<i32>, values: &BTreeMap<String, String>) -> imp
     })
 }
 
-/// A value, if it is still one. What another version wrote and this one does not know counts as not set, unless records
-/// could be deleted that were to be kept.
+/// Validates a config value from the log. An invalid value, such as one from another version, is treated as unset. For
+/// retention and cleanup configs it is an error instead, because the default could delete data.
 fn valid<'v>(
     name: &str,
     value: Option<&'v str>,
@@ -545,7 +548,7 @@ fn valid<'v>(
         }
         Err(why) => {
             tracing::warn!(
-                "the metadata log sets {name} to '{}', as if it were not set: {why}",
+                "ignoring invalid config {name}='{}' in the metadata log: {why}",
                 value.unwrap_or_default()
             );
             Ok(None)
@@ -568,7 +571,7 @@ mod tests {
     fn what_another_version_set_counts_as_not_set_unless_it_keeps_records() {
         let mut image = MetadataImage::default();
         let id = Uuid([1; 16]);
-        image.apply(&MetadataRecord::Topic { id, name: "t".to_owned() }).expect("it is new");
+        image.apply(&MetadataRecord::Topic { id, name: "t".to_owned() }).expect("the topic record applies");
         let mut set = |name: &str, value: &str| {
             let (name, value) = (name.to_owned(), Some(value.to_owned()));
             image.apply(&MetadataRecord::TopicConfig { topic_id: id, name, value })
@@ -577,6 +580,6 @@ mod tests {
         assert_eq!(set("compression.type", "of a later version"), Ok(()));
         assert_eq!(set("of.a.later.version", "1"), Ok(()));
         assert!(matches!(set("retention.ms", "for ever"), Err(ApplyError::InvalidConfig(_))));
-        assert_eq!(image.topics.get(&id).expect("it was made").configs, BTreeMap::new());
+        assert_eq!(image.topics.get(&id).expect("the topic exists").configs, BTreeMap::new());
     }
 }

@@ -1,7 +1,8 @@
-//! Metadata: what the cluster is.
+//! Cluster metadata: its records, the image built from them, and deltas between images.
 //!
-//! An image is its records applied in order, and nothing else; a delta says what some of them change. Nothing here decides,
-//! and nothing depends on who looks: what a broker was started with joins the image where values are read.
+//! An image is exactly the result of applying the records in order, so it is the same on every node. A broker's static
+//! settings are combined with it only when a config is read. The controller decides on changes; this module only
+//! represents them.
 
 pub mod acls;
 pub mod brokers;
@@ -25,15 +26,15 @@ pub use delta::MetadataDelta;
 pub use image::MetadataImage;
 pub use records::MetadataRecord;
 
-/// The topics that coordinators keep their states in: only the broker itself writes them.
+/// The topics that store coordinator state. Only the broker writes to them.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
-/// Whether coordinators keep their states in the topic. Others whose names begin like theirs are their users' own.
+/// Returns true if `topic` stores coordinator state. Other names that start with `__` are ordinary user topics.
 pub fn is_internal(topic: &str) -> bool {
     INTERNAL_TOPICS.contains(&topic)
 }
 
-/// A random id that is not zero and whose text does not begin with '-' (as `Uuid.randomUuid` of Kafka).
+/// Returns a random non-zero id whose text form does not start with '-', like Kafka's `Uuid.randomUuid`.
 pub fn random_id(random: &mut dyn FnMut() -> u64) -> Uuid {
     loop {
         let id = Uuid((u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
@@ -43,13 +44,13 @@ pub fn random_id(random: &mut dyn FnMut() -> u64) -> Uuid {
     }
 }
 
-/// An image, and what is not the same as in the one before it.
+/// A new image and its differences from the previous one.
 pub(crate) type NewImage = (Arc<MetadataImage>, Arc<MetadataDelta>);
 
-/// A map of which a changed copy shares with the old one what did not change.
+/// A persistent ordered map: a modified copy shares its unchanged parts with the original.
 pub(crate) type Map<K, V> = rpds::RedBlackTreeMapSync<K, V>;
 
-/// Puts settings into a map of them; where none are left, the key goes too.
+/// Stores `settings` under `key`, or removes the key if `settings` is empty.
 fn replace<K: Ord, I, V>(all: &mut Map<K, BTreeMap<I, V>>, key: K, settings: BTreeMap<I, V>) {
     match settings.is_empty() {
         true => drop(all.remove_mut(&key)),

@@ -1,43 +1,46 @@
-//! Who holds a partition, and what its leader may ask to have changed of that.
+//! A partition's replica and leader state, and the ISR changes that its leader can request.
 //!
-//! A *seat* is a place in the ISR or the ELR. The invariant (S4 of the model `replication`): whoever has one has every committed
-//! record on stable storage.
+//! A replica is *electable* if it is in the ISR or the ELR. Invariant (replication S4): every electable replica has all
+//! committed records on stable storage.
 
 use super::min_isr::default_min_isr;
 use crate::protocol::Uuid;
 
-/// In the place of a broker's id: nobody.
+/// The leader id of a partition that has no leader.
 pub const NO_LEADER: i32 = -1;
-/// In the place of an epoch: there has been none.
+/// The epoch value that means "none".
 pub const NO_EPOCH: i32 = -1;
 
-/// Who holds a partition.
+/// A partition's replicas, leader, ISR and epochs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartitionState {
-    /// The leading broker, or [`NO_LEADER`].
+    /// The leader's broker id, or [`NO_LEADER`].
     pub leader: i32,
-    /// Grows with each new leader, and when there is none any more; never goes back for one topic id.
+    /// Increases when the leader changes, also to none, and when a replica is removed. Never decreases for a given
+    /// topic id.
     pub leader_epoch: i32,
-    /// Grows with each change of this record.
+    /// Increases with every change of this state.
     pub partition_epoch: i32,
-    /// The brokers that hold it, the preferred leader first.
+    /// The ids of the brokers that host the partition, preferred leader first.
     pub replicas: Vec<i32>,
-    /// Those of them that are in sync: nothing is committed without them. If all are fenced, they stay.
+    /// The in-sync replicas, all of which must have a record for it to commit. If all are fenced, they stay in the ISR.
     pub isr: Vec<i32>,
-    /// Eligible leader replicas (KIP-966): those that have left the ISR since nothing can be committed any more.
+    /// The eligible leader replicas (KIP-966). They left the ISR when it was too small to commit, so they have every
+    /// committed record.
     pub elr: Vec<i32>,
-    /// Replicas that a reassignment brings.
+    /// The replicas being added by a reassignment.
     pub adding: Vec<i32>,
-    /// Replicas that it takes away when it is complete.
+    /// The replicas to remove when the reassignment completes.
     pub removing: Vec<i32>,
-    /// The last leader epoch that began with a leader without a seat (R22), or [`NO_EPOCH`].
+    /// The leader epoch of the last unclean election, or [`NO_EPOCH`] (replication R22: it invalidates earlier high
+    /// watermarks).
     pub unclean_epoch: i32,
-    /// Who led last while nobody does, else [`NO_LEADER`]. It is only shown.
+    /// The previous leader while the partition has none, otherwise [`NO_LEADER`]. Informational only.
     pub last_known_leader: i32,
 }
 
 impl PartitionState {
-    /// That of a new partition, which the first of `isr` leads.
+    /// Creates the state of a new partition, led by the first member of `isr`.
     ///
     /// # Panics
     /// If `isr` is empty.
@@ -45,7 +48,7 @@ impl PartitionState {
         PartitionState { leader: isr[0], leader_epoch: 0, partition_epoch: 0, replicas, isr, ..PartitionState::NOBODYS }
     }
 
-    /// What is in the fields that say nothing.
+    /// A state without leader, epochs or replicas. Supplies the defaults of unset fields.
     pub(super) const NOBODYS: PartitionState = PartitionState {
         leader: NO_LEADER,
         leader_epoch: NO_EPOCH,
@@ -59,12 +62,12 @@ impl PartitionState {
         last_known_leader: NO_LEADER,
     };
 
-    /// The members of the ISR, then those of the ELR.
+    /// Returns the replicas that can be elected without data loss: the ISR members, then the ELR members.
     pub fn seats(&self) -> impl Iterator<Item = i32> {
         self.isr.iter().chain(&self.elr).copied()
     }
 
-    /// Whether a reassignment is under way.
+    /// Returns true if a reassignment is in progress.
     pub fn is_being_reassigned(&self) -> bool {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
@@ -79,24 +82,27 @@ impl PartitionState {
     }
 }
 
-/// What a voter that goes on alone adds to all epochs: more than the lost voters can have given out unseen.
+/// The amount that force-standalone adds to all epochs. It exceeds any increase that the lost voters could have made
+/// unseen.
 pub(crate) const EPOCH_LEAP: i32 = 1 << 20;
 
-/// The ISR that a leader asks for (AlterPartition, rule R9). If it is the one that there is, it withdraws all earlier requests.
+/// A leader's request for a new ISR (AlterPartition; replication R9: accepted only with current epochs). Requesting the
+/// current ISR cancels all earlier requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrChange {
-    /// Who asks.
+    /// The broker id of the requesting leader.
     pub leader: i32,
-    /// The epoch in which it leads.
+    /// The leader epoch of the requesting leader.
     pub leader_epoch: i32,
-    /// The state that it knows.
+    /// The partition epoch that the request is based on.
     pub partition_epoch: i32,
-    /// Each member, with the incarnation that the leader knows to be in sync (KIP-903).
+    /// The proposed members, each with the incarnation that the leader knows to be in sync (KIP-903).
     pub isr: Vec<(i32, Uuid)>,
 }
 
 impl IsrChange {
-    /// A list without the leader names who is to lead instead, and changes no ISR (rule R24 of the model `replication`).
+    /// Returns the requested new leader if `isr` omits the current one. Such a request leaves the ISR unchanged
+    /// (replication R24: a leader that cannot write may hand over to another ISR member).
     pub fn successor(&self) -> Option<i32> {
         self.isr
             .first()

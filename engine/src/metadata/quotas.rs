@@ -1,8 +1,8 @@
-//! Client quotas: what is kept of them, which a filter means, and which are in force for a client.
+//! Stores client quotas, filters them, and resolves the quota that applies to a client.
 //!
-//! An entity names a user, a client id, both, or an address; each by name or as the default of its kind. The
-//! invariant: every value kept has a known key, fits its type and is above zero. It knows no rates: that is
-//! the enforcer's matter. Messages have the words of Kafka's `ClientQuotaControlManager`.
+//! An entity is a user, a client id, both, or an IP address. Each component is a name or the default for its type.
+//! Invariant: every stored quota has a known key and a positive value that fits its type. Rates are measured and
+//! enforced elsewhere. Error messages match Kafka's `ClientQuotaControlManager`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,34 +10,34 @@ use std::net::IpAddr;
 use super::{Map, replace};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// Bytes produced in a second.
+/// The quota key for bytes produced per second.
 pub const PRODUCER_BYTE_RATE: &str = "producer_byte_rate";
-/// Bytes fetched in a second.
+/// The quota key for bytes fetched per second.
 pub const CONSUMER_BYTE_RATE: &str = "consumer_byte_rate";
-/// Percent of one thread's time.
+/// The quota key for request processing time, as a percentage of one thread.
 pub const REQUEST_PERCENTAGE: &str = "request_percentage";
-/// Partitions made or removed in a second.
+/// The quota key for partitions created or deleted per second.
 pub const CONTROLLER_MUTATION_RATE: &str = "controller_mutation_rate";
-/// Connections from an address in a second.
+/// The quota key for new connections per second from one IP address.
 pub(crate) const CONNECTION_CREATION_RATE: &str = "connection_creation_rate";
 
-/// The kinds of names that an entity is made of.
+/// The type of one component of a quota entity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum EntityType {
     /// A principal's name.
     User = 0,
-    /// What a client calls itself.
+    /// The client id from the request header.
     ClientId = 1,
-    /// A client's address.
+    /// A client's IP address.
     Ip = 2,
 }
 
 impl EntityType {
-    /// All of them.
+    /// All entity types.
     pub(crate) const ALL: [EntityType; 3] = [EntityType::User, EntityType::ClientId, EntityType::Ip];
 
-    /// Kafka's name of the kind.
+    /// Returns Kafka's name for the entity type.
     pub fn name(self) -> &'static str {
         match self {
             EntityType::User => "user",
@@ -46,33 +46,33 @@ impl EntityType {
         }
     }
 
-    /// The kind of that name.
+    /// Parses Kafka's name for an entity type.
     pub(crate) fn from_name(name: &str) -> Option<EntityType> {
         EntityType::ALL.into_iter().find(|kind| kind.name() == name)
     }
 }
 
-/// Whom a quota is for: a name for each kind; `None` is the default of the kind.
+/// The clients that a quota applies to, as a name per entity type. `None` is the default entity of that type.
 pub type Entity = BTreeMap<EntityType, Option<String>>;
 
-/// The quotas of all entities: values by key.
+/// The quota values of all entities, by entity and quota key.
 pub(crate) type Quotas = Map<Entity, BTreeMap<String, f64>>;
 
-/// What a filter wants of one kind.
+/// How a quota filter matches one component of an entity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NameFilter {
-    /// This name.
+    /// Matches exactly this name.
     Exact(String),
-    /// The default.
+    /// Matches only the default entity.
     Default,
-    /// Any.
+    /// Matches any name, and the default entity.
     Any,
 }
 
-/// Checks what a client filters by: (kind, match type, match).
+/// Parses the components of a DescribeClientQuotas filter, given as (entity type, match type, name).
 ///
 /// # Errors
-/// The error for the client.
+/// Returns the error for the client if the filter is invalid.
 pub fn filter(components: &[(&str, i8, Option<&str>)]) -> Result<BTreeMap<EntityType, NameFilter>, Refusal> {
     let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
     let mut filter = BTreeMap::new();
@@ -109,7 +109,7 @@ pub fn filter(components: &[(&str, i8, Option<&str>)]) -> Result<BTreeMap<Entity
     Ok(filter)
 }
 
-/// Whether an entity is meant; a strict filter wants no kinds beside its own.
+/// Returns true if `entity` matches the filter. With `strict`, the entity must have no additional components.
 pub fn matches(filter: &BTreeMap<EntityType, NameFilter>, strict: bool, entity: &Entity) -> bool {
     let is_wanted = |(kind, wanted): (&EntityType, &NameFilter)| match (entity.get(kind), wanted) {
         (None, _) => false,
@@ -120,19 +120,19 @@ pub fn matches(filter: &BTreeMap<EntityType, NameFilter>, strict: bool, entity: 
     (!strict || entity.len() == filter.len()) && filter.iter().all(is_wanted)
 }
 
-/// A quota in force: its bound, and whose use counts against it.
+/// The quota that applies to a client: its limit, and how usage is grouped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InForce {
-    /// The bound.
+    /// The limit, in the unit of the quota key.
     pub bound: f64,
-    /// Whether clients of one user share it, whatever they call themselves.
+    /// Whether usage is tracked separately for each user.
     pub per_user: bool,
-    /// Whether clients of one client id share it, whoever they are.
+    /// Whether usage is tracked separately for each client id.
     pub per_client: bool,
 }
 
-/// The quota of a key for a user and client id, by Kafka's precedence (`ClientQuotaManager`): user and client
-/// before user alone before client alone, at each place the name before the default.
+/// Returns the quota `key` for a user and client id, with the precedence of Kafka's `ClientQuotaManager`. A named user
+/// beats the default user, which beats no user; ties are broken the same way by client id.
 pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Option<InForce> {
     if quotas.is_empty() {
         return None;
@@ -161,9 +161,9 @@ pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Opti
     })
 }
 
-/// The bound of new connections in a second from one address; `None` if there is none.
+/// Returns the limit on new connections per second from `ip`, or `None` if there is no limit.
 pub fn connection_rate(quotas: &Quotas, ip: IpAddr) -> Option<f64> {
-    // Addresses stand last, their default first.
+    // IP entities sort last, starting with the default one.
     let default = Entity::from([(EntityType::Ip, None)]);
     let bound = |values: &BTreeMap<String, f64>| values.get(CONNECTION_CREATION_RATE).copied();
     let is_named = |entity: &Entity| entity[&EntityType::Ip].as_deref().and_then(address) == Some(ip.to_canonical());
@@ -171,12 +171,12 @@ pub fn connection_rate(quotas: &Quotas, ip: IpAddr) -> Option<f64> {
     named.and_then(|(_, values)| bound(values)).or_else(|| quotas.get(&default).and_then(bound))
 }
 
-/// The address that a text names: IPv6 has several texts for one, and some for those of IPv4.
+/// Parses an IP address into canonical form, so that IPv6 notations and IPv4-mapped addresses compare equal.
 pub(crate) fn address(text: &str) -> Option<IpAddr> {
     text.parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
-/// Sets or removes one value.
+/// Sets one quota of an entity, or removes it if `value` is `None`.
 pub(crate) fn set(quotas: &mut Quotas, entity: &Entity, key: &str, value: Option<f64>) {
     let mut values = quotas.get(entity).cloned().unwrap_or_default();
     match value {
@@ -214,7 +214,7 @@ mod tests {
         }
         set(&mut quotas, &order[0], CONSUMER_BYTE_RATE, Some(99.0));
         for (bound, entity) in order.iter().enumerate() {
-            let found = in_force(&quotas, "u", "c", PRODUCER_BYTE_RATE).expect("a quota");
+            let found = in_force(&quotas, "u", "c", PRODUCER_BYTE_RATE).expect("a quota applies");
             assert_eq!(found.bound, bound as f64);
             assert_eq!(found.per_user, entity.contains_key(&EntityType::User));
             assert_eq!(found.per_client, entity.contains_key(&EntityType::ClientId));
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn an_address_is_meant_by_each_of_its_texts() {
-        let at = |text: &str| text.parse().expect("an address");
+        let at = |text: &str| text.parse().expect("the IP address parses");
         for (name, client) in [
             ("0:0:0:0:0:0:0:1", "::1"),
             ("FE80::0001", "fe80::1"),
@@ -247,10 +247,10 @@ mod tests {
     #[test]
     fn filters_are_strict_when_asked() {
         let both = entity(Some(Some("u")), Some(None));
-        let users = filter(&[("user", 2, None)]).expect("a right filter");
+        let users = filter(&[("user", 2, None)]).expect("the filter is valid");
         assert!(matches(&users, false, &both));
         assert!(!matches(&users, true, &both));
-        let exact = filter(&[("user", 0, Some("u")), ("client-id", 1, None)]).expect("a right filter");
+        let exact = filter(&[("user", 0, Some("u")), ("client-id", 1, None)]).expect("the filter is valid");
         assert!(matches(&exact, true, &both));
         assert!(matches(&BTreeMap::new(), false, &both));
         assert!(filter(&[("user", 0, None)]).is_err());

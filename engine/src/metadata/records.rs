@@ -1,9 +1,11 @@
-//! The records of the metadata log: each a change of the image, small enough to be understood alone.
+//! The records of the metadata log and their encoding. Each record is one self-contained change to the image.
 //!
-//! A record on disk is its kind (u16), its version (u8), its length (u32) and that many bytes; numbers are
-//! big-endian. A kind or version that this build does not know is an error that says so: a record is never
-//! skipped, for whoever wrote it has told a client that it holds. New fields stand at the end, in a new version. A record is
-//! written in the oldest version that says all of it: so a broker that is alone writes what the builds before clusters read.
+//! On disk a record is its kind (u16), version (u8) and body length (u32), followed by the body. Numbers are
+//! big-endian. An unknown kind or version is an error. Records are never skipped, because their effect has been
+//! acknowledged to a client.
+//!
+//! New fields are appended in a new version. A record is written in the oldest version that can represent it, so builds
+//! without cluster support can read a single-node broker's records.
 
 use std::collections::BTreeMap;
 
@@ -21,163 +23,163 @@ use super::scram::{ScramCredential, ScramMechanism, Secret};
 use super::tokens::DelegationToken;
 use crate::protocol::Uuid;
 
-/// A change of the image.
+/// One change to the metadata image.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MetadataRecord {
-    /// The cluster got its id: the first record of all.
+    /// Sets the cluster id. This is the first record of the log.
     Cluster {
-        /// The id, as clients see it.
+        /// The cluster id as reported to clients.
         id: String,
     },
-    /// A topic was made; its partitions and configs follow in the same batch.
+    /// Creates a topic. Its partitions and configs follow in the same batch.
     Topic {
-        /// Its id.
+        /// The topic id.
         id: Uuid,
-        /// Its name.
+        /// The topic name.
         name: String,
     },
-    /// A partition was made, or its state changed.
+    /// Creates a partition or replaces its state.
     Partition {
-        /// The topic.
+        /// The id of the partition's topic.
         topic_id: Uuid,
-        /// The partition's index; a new one is one past the last.
+        /// The partition index. For a new partition it equals the current partition count.
         partition: i32,
-        /// Its whole state.
+        /// The partition's complete new state.
         state: PartitionState,
     },
-    /// A topic was removed, with its partitions and configs.
+    /// Deletes a topic with its partitions and configs.
     RemoveTopic {
-        /// Its id.
+        /// The id of the topic to delete.
         id: Uuid,
     },
-    /// A topic's config was set (`Some`) or removed (`None`). By id: a topic made again has none of them.
+    /// Sets or removes a topic config. It is keyed by topic id, so a recreated topic does not inherit it.
     TopicConfig {
-        /// The topic.
+        /// The id of the configured topic.
         topic_id: Uuid,
         /// The config's name.
         name: String,
-        /// Its value.
+        /// The new value, or `None` to remove the config.
         value: Option<String>,
     },
-    /// A broker's config, or with no broker that of all, was set or removed.
+    /// Sets or removes a dynamic broker config.
     BrokerConfig {
-        /// The broker.
+        /// The broker id, or `None` for the cluster-wide default.
         broker: Option<i32>,
         /// The config's name.
         name: String,
-        /// Its value.
+        /// The new value, or `None` to remove the config.
         value: Option<String>,
     },
-    /// A block of producer ids was taken.
+    /// Allocates a block of producer ids.
     ProducerIds {
-        /// The first id that no block has taken.
+        /// The first producer id that is still unallocated.
         next: i64,
     },
-    /// An ACL was added or removed.
+    /// Adds or removes an ACL.
     Acl {
-        /// The ACL.
+        /// The ACL to add or remove.
         binding: AclBinding,
-        /// Whether it was removed.
+        /// True to remove the ACL, false to add it.
         removed: bool,
     },
-    /// A client quota was set or removed.
+    /// Sets or removes a client quota.
     ClientQuota {
-        /// Whose it is.
+        /// The user, client id or IP address that the quota applies to.
         entity: Entity,
-        /// Which it is.
+        /// The quota key, such as `producer_byte_rate`.
         key: String,
-        /// Its value.
+        /// The new limit, or `None` to remove the quota.
         value: Option<f64>,
     },
-    /// A user's SCRAM credential was set or removed.
+    /// Sets or removes a user's SCRAM credential.
     ScramCredential {
-        /// The user.
+        /// The user name.
         user: String,
-        /// The mechanism.
+        /// The SCRAM mechanism that the credential is for.
         mechanism: ScramMechanism,
-        /// The credential.
+        /// The new credential, or `None` to remove it.
         credential: Option<ScramCredential>,
     },
-    /// The cluster got the secret from which the salts of users that there are not are made.
+    /// Sets the secret from which fake SCRAM salts for unknown users are derived.
     ScramSecret(Secret),
-    /// A delegation token was made, renewed or (`None`) removed.
+    /// Creates, renews or deletes a delegation token.
     DelegationToken {
-        /// Its id.
+        /// The token id.
         id: String,
-        /// All of it.
+        /// The complete token, or `None` to delete it.
         token: Option<Box<DelegationToken>>,
     },
-    /// A feature's level was finalised.
+    /// Finalizes a feature level.
     Feature {
-        /// Its name.
+        /// The feature name.
         name: String,
-        /// Its level.
+        /// The finalized level.
         level: i16,
     },
-    /// A broker has started, perhaps for the first time.
+    /// Registers a new incarnation of a broker.
     RegisterBroker(Broker),
-    /// A broker was fenced or unfenced. What that means for its partitions, their own records say.
+    /// Fences or unfences a broker. The resulting partition changes have their own records.
     BrokerStanding {
-        /// The broker.
+        /// The broker id.
         id: i32,
-        /// What holds of it from now on.
+        /// The broker's new status.
         standing: Standing,
     },
-    /// A broker is gone for good. It has no seats any more.
+    /// Permanently removes a broker, which is no longer in any ISR or ELR.
     UnregisterBroker {
-        /// The broker.
+        /// The broker id.
         id: i32,
     },
-    /// A node has become a voter of the quorum, has another address, or (`None`) is none any more.
+    /// Adds a quorum voter, changes its address, or removes it.
     Voter {
-        /// The node.
+        /// The voter's node id.
         id: i32,
-        /// What it is.
+        /// The voter's directory id and address, or `None` to remove the voter.
         voter: Option<Voter>,
     },
-    /// A voter or a broker of a cluster is not as it was before.
+    /// Updates the information that a voter or broker reports about itself.
     Profile {
-        /// The node.
+        /// The node id.
         id: i32,
-        /// What it is.
+        /// The node's supported features, controller endpoint and disk generation.
         profile: Profile,
     },
-    /// A config of a group or of a subscription to metrics was set or removed.
+    /// Sets or removes a config of a group or a client metrics subscription.
     ResourceConfig {
-        /// What has it.
+        /// The resource type.
         kind: ResourceKind,
-        /// Its name.
+        /// The group id or subscription name.
         resource: String,
         /// The config's name.
         name: String,
-        /// Its value.
+        /// The new value, or `None` to remove the config.
         value: Option<String>,
     },
 }
 
-/// Why bytes are not a record.
+/// An error decoding a metadata record.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RecordError {
-    /// Written by a newer build.
-    #[error("a metadata record of kind {kind}, version {version}, which this version of Corelog does not know")]
+    /// The kind or version is unknown, which means that a newer build wrote the record.
+    #[error("metadata record of kind {kind}, version {version} is not supported by this version of Corelog")]
     Unknown {
-        /// Its kind.
+        /// The kind code in the record header.
         kind: u16,
-        /// Its version.
+        /// The version in the record header.
         version: u8,
     },
-    /// Not what a record of that kind looks like.
-    #[error("a malformed metadata record of kind {kind}")]
+    /// The body does not match the format of the record's kind.
+    #[error("malformed metadata record of kind {kind}")]
     Malformed {
-        /// Its kind.
+        /// The kind code in the record header.
         kind: u16,
     },
-    /// The bytes end within a record.
-    #[error("a metadata record that is cut off")]
+    /// The input ends in the middle of a record.
+    #[error("truncated metadata record")]
     Truncated,
 }
 
-/// The kinds of records by their number on disk.
+/// Declares the record kinds with their on-disk codes.
 macro_rules! kinds {
     ($($kind:ident = $number:literal,)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,7 +202,7 @@ macro_rules! kinds {
     };
 }
 
-// A number is never given to another kind. A new one takes the next after the last.
+// Never reuse a code. A new kind takes the next code after the highest.
 kinds! {
     Cluster = 1,
     Topic = 2,
@@ -232,7 +234,7 @@ impl Kind {
 const HEADER_BYTES: usize = 7;
 
 impl MetadataRecord {
-    /// As people are shown it: without the value of a config that is a secret, or may be one.
+    /// Formats the record for display, hiding config values that are or may be secret.
     pub fn shown(&self) -> String {
         match self {
             MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if !may_be_shown(name) => {
@@ -243,7 +245,7 @@ impl MetadataRecord {
         }
     }
 
-    /// Appends the record's bytes.
+    /// Appends the encoded record to `out`.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         let start = out.len();
         out.put_u16(self.kind() as u16);
@@ -253,7 +255,7 @@ impl MetadataRecord {
         if self.version() >= 1 {
             self.encode_version_1(out);
         }
-        let body = u32::try_from(out.len() - start - HEADER_BYTES).expect("a record far below 4 GiB");
+        let body = u32::try_from(out.len() - start - HEADER_BYTES).expect("a metadata record is smaller than 4 GiB");
         out[start + 3..start + HEADER_BYTES].copy_from_slice(&body.to_be_bytes());
     }
 
@@ -349,7 +351,7 @@ impl MetadataRecord {
                 // Static minimums are stored in the feature list, where older builds keep and ignore unknown names.
                 let mut entries = profile.features.clone();
                 entries.extend(profile.static_min_isr.iter().map(|(name, value)| (name.clone(), *value..=*value)));
-                out.put_u32(u32::try_from(entries.len()).expect("few features"));
+                out.put_u32(u32::try_from(entries.len()).expect("the feature count fits in a u32"));
                 for (name, levels) in &entries {
                     put_text(out, name);
                     out.put_i16(*levels.start());
@@ -361,7 +363,7 @@ impl MetadataRecord {
                 put_acl(out, binding);
             }
             MetadataRecord::ClientQuota { entity, key, value } => {
-                out.put_u8(u8::try_from(entity.len()).expect("an entity has a few kinds"));
+                out.put_u8(u8::try_from(entity.len()).expect("a quota entity's component count fits in a u8"));
                 for (kind, name) in entity {
                     out.put_u8(*kind as u8);
                     put_value(out, name.as_deref());
@@ -404,15 +406,15 @@ impl MetadataRecord {
             }
             MetadataRecord::RegisterBroker(broker) => {
                 out.put_i64(broker.epoch);
-                out.put_u32(u32::try_from(broker.directories.len()).expect("few disks"));
+                out.put_u32(u32::try_from(broker.directories.len()).expect("the directory count fits in a u32"));
                 broker.directories.iter().for_each(|id| out.put_slice(&id.0));
                 put_standing(out, broker.standing);
             }
-            _ => unreachable!("it has no such version"),
+            _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
         }
     }
 
-    /// Reads what [`MetadataRecord::encode_version_1`] has written.
+    /// Decodes the fields written by [`MetadataRecord::encode_version_1`].
     fn with_version_1(mut self, body: &mut Bytes) -> Option<MetadataRecord> {
         match &mut self {
             MetadataRecord::Partition { state, .. } => {
@@ -424,15 +426,15 @@ impl MetadataRecord {
                 broker.directories = (0..body.try_get_u32().ok()?).map(|_| get_uuid(body)).collect::<Option<_>>()?;
                 broker.standing = get_standing(body)?;
             }
-            _ => unreachable!("it has no such version"),
+            _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
         }
         Some(self)
     }
 
-    /// Reads the record at the front of `bytes`, which it takes off.
+    /// Decodes and consumes the record at the front of `bytes`.
     ///
     /// # Errors
-    /// If there is none; `bytes` is then of no use.
+    /// Fails if the record is truncated, malformed or unknown. The position of `bytes` is then unspecified.
     pub(crate) fn decode(bytes: &mut Bytes) -> Result<MetadataRecord, RecordError> {
         let kind = bytes.try_get_u16().map_err(|_| RecordError::Truncated)?;
         let version = bytes.try_get_u8().map_err(|_| RecordError::Truncated)?;
@@ -448,10 +450,10 @@ impl MetadataRecord {
         record.filter(|_| body.is_empty()).ok_or(RecordError::Malformed { kind })
     }
 
-    /// Reads all records of `bytes`.
+    /// Decodes all records in `bytes`.
     ///
     /// # Errors
-    /// If one of them is none.
+    /// Fails if any record is truncated, malformed or unknown.
     pub fn decode_all(mut bytes: Bytes) -> Result<Vec<MetadataRecord>, RecordError> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
@@ -461,7 +463,7 @@ impl MetadataRecord {
     }
 }
 
-/// A record's fields; `None` if they are not what that kind has.
+/// Decodes the version 0 fields of a record. Returns `None` if they are malformed.
 fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
     let decode = match kind {
         Kind::Cluster => decode_cluster,
@@ -628,7 +630,7 @@ fn put_token(out: &mut BytesMut, token: &DelegationToken) {
     let DelegationToken { owner, requester, renewers, issue_ms, expiry_ms, max_ms, digest, credentials } = token;
     put_text(out, owner);
     put_text(out, requester);
-    out.put_u32(u32::try_from(renewers.len()).expect("a request names fewer"));
+    out.put_u32(u32::try_from(renewers.len()).expect("the renewer count fits in a u32"));
     renewers.iter().for_each(|renewer| put_text(out, renewer));
     [issue_ms, expiry_ms, max_ms].into_iter().for_each(|ms| out.put_i64(*ms));
     put_bytes(out, digest);
@@ -649,7 +651,7 @@ fn get_token(body: &mut Bytes) -> Option<DelegationToken> {
 }
 
 fn put_endpoints(out: &mut BytesMut, endpoints: &[Endpoint]) {
-    out.put_u32(u32::try_from(endpoints.len()).expect("few listeners"));
+    out.put_u32(u32::try_from(endpoints.len()).expect("the endpoint count fits in a u32"));
     for Endpoint { listener, host, port } in endpoints {
         put_text(out, listener);
         put_text(out, host);
@@ -682,7 +684,7 @@ fn put_text(out: &mut BytesMut, text: &str) {
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32(u32::try_from(bytes.len()).expect("a field far below 4 GiB"));
+    out.put_u32(u32::try_from(bytes.len()).expect("a record field is smaller than 4 GiB"));
     out.put_slice(bytes);
 }
 
@@ -705,7 +707,7 @@ fn put_value(out: &mut BytesMut, value: Option<&str>) {
 }
 
 fn put_ids(out: &mut BytesMut, ids: &[i32]) {
-    out.put_u32(u32::try_from(ids.len()).expect("few brokers"));
+    out.put_u32(u32::try_from(ids.len()).expect("the broker count fits in a u32"));
     ids.iter().for_each(|id| out.put_i32(*id));
 }
 
@@ -768,7 +770,7 @@ fn get_uuid(body: &mut Bytes) -> Option<Uuid> {
     Some(Uuid(id))
 }
 
-/// The bytes of records, one after the other.
+/// Encodes `records` back to back.
 pub fn encode_all(records: &[MetadataRecord]) -> Bytes {
     let mut out = BytesMut::new();
     records.iter().for_each(|record| record.encode(&mut out));
@@ -868,7 +870,7 @@ mod tests {
     fn records_come_back_as_they_went() {
         let records = one_of_each();
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
-        assert!(kinds.iter().eq(Kind::ALL), "there is one of each kind");
+        assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
     }
 
@@ -893,10 +895,10 @@ mod tests {
     fn what_a_newer_build_wrote_is_named() {
         let mut bytes = BytesMut::from(&encode_all(&[MetadataRecord::ProducerIds { next: 1 }])[..]);
         bytes[2] = 9;
-        let error = MetadataRecord::decode_all(bytes.clone().freeze()).expect_err("a newer version");
+        let error = MetadataRecord::decode_all(bytes.clone().freeze()).expect_err("an unknown version is rejected");
         assert_eq!(error, RecordError::Unknown { kind: Kind::ProducerIds as u16, version: 9 });
         bytes[1] = 200;
-        let error = MetadataRecord::decode_all(bytes.freeze()).expect_err("a newer kind");
+        let error = MetadataRecord::decode_all(bytes.freeze()).expect_err("an unknown kind is rejected");
         assert_eq!(error, RecordError::Unknown { kind: 200, version: 9 });
     }
 }

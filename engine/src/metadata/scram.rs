@@ -1,7 +1,7 @@
-//! SCRAM credentials of users (RFC 5802, KIP-554): what is kept.
+//! Stored SCRAM credentials (RFC 5802, KIP-554).
 //!
-//! Never a password: a client sends it salted and hashed, and what is kept of that are two further hashes by
-//! which a login can be judged but not made. It knows no SASL exchange.
+//! Passwords are never stored. The admin client sends a salted password, from which two keys are derived that can
+//! verify a login but not perform one. The SASL exchange is implemented elsewhere.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 use super::Map;
 
-/// A SCRAM mechanism, with its code (`ScramMechanism`).
+/// A SCRAM mechanism. The discriminants are the codes of Kafka's `ScramMechanism`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(i8)]
 pub enum ScramMechanism {
@@ -22,7 +22,7 @@ pub enum ScramMechanism {
 }
 
 impl ScramMechanism {
-    /// That of a code.
+    /// Returns the mechanism with this wire code, if any.
     pub(crate) fn from_code(code: i8) -> Option<ScramMechanism> {
         match code {
             1 => Some(ScramMechanism::Sha256),
@@ -31,12 +31,12 @@ impl ScramMechanism {
         }
     }
 
-    /// Its code.
+    /// Returns the mechanism's wire code.
     pub fn code(self) -> i8 {
         self as i8
     }
 
-    /// HMAC with its hash.
+    /// Computes the HMAC of `text` with the mechanism's hash function.
     pub fn hmac(self, key: &[u8], text: &[u8]) -> Vec<u8> {
         fn sum<M: Mac + hmac::digest::KeyInit>(key: &[u8], text: &[u8]) -> Vec<u8> {
             let mut mac = <M as Mac>::new_from_slice(key).expect("HMAC takes keys of any length");
@@ -49,7 +49,7 @@ impl ScramMechanism {
         }
     }
 
-    /// Its hash.
+    /// Hashes `text` with the mechanism's hash function.
     pub fn hash(self, text: &[u8]) -> Vec<u8> {
         match self {
             ScramMechanism::Sha256 => Sha256::digest(text).to_vec(),
@@ -58,28 +58,28 @@ impl ScramMechanism {
     }
 }
 
-/// What is kept of a user's password for one mechanism.
+/// A user's stored credential for one SCRAM mechanism.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ScramCredential {
-    /// The salt.
+    /// The salt used to hash the password.
     pub salt: Vec<u8>,
     /// H(HMAC(salted password, "Client Key")).
     pub stored_key: Vec<u8>,
     /// HMAC(salted password, "Server Key").
     pub server_key: Vec<u8>,
-    /// Rounds of hashing.
+    /// The iteration count used to hash the password.
     pub iterations: i32,
 }
 
 impl fmt::Debug for ScramCredential {
-    /// Without the keys: they are secrets.
+    /// Omits the keys, which are secret.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("ScramCredential").field("iterations", &self.iterations).finish_non_exhaustive()
     }
 }
 
 impl ScramCredential {
-    /// What is kept of a salted password.
+    /// Derives the stored key and the server key from a salted password.
     pub fn new(mechanism: ScramMechanism, salt: &[u8], salted_password: &[u8], iterations: i32) -> ScramCredential {
         let client_key = mechanism.hmac(salted_password, b"Client Key");
         ScramCredential {
@@ -94,7 +94,7 @@ impl ScramCredential {
 /// All credentials: by user, then by mechanism.
 pub(crate) type Credentials = Map<String, BTreeMap<ScramMechanism, ScramCredential>>;
 
-/// Bytes that are not to be shown.
+/// Secret bytes that are omitted from `Debug` output.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub Vec<u8>);
 
@@ -108,11 +108,11 @@ impl fmt::Debug for Secret {
 mod tests {
     use super::*;
 
-    /// The example of RFC 7677: what the server there stores is what is kept here.
+    /// Checks the key derivation against the example in RFC 7677.
     #[test]
     fn keys_are_those_of_the_rfc() {
         let hex = |text: &str| -> Vec<u8> {
-            (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("hex")).collect()
+            (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("the test vector is hexadecimal")).collect()
         };
         // PBKDF2-HMAC-SHA-256("pencil", W22ZaJ0SNY7soEsUEjb6gQ==, 4096).
         let salted = hex("c4a49510323ab4f952cac1fa99441939e78ea74d6be81ddf7096e87513dc615d");

@@ -1,41 +1,43 @@
-//! Delegation tokens (KIP-48): what is kept.
+//! Stored delegation tokens (KIP-48).
 //!
-//! Never a token's HMAC, which is its password: brokers make that again from its id and `delegation.token.secret.key`.
+//! A token's HMAC is its password and is never stored. Brokers derive it from the token id and
+//! `delegation.token.secret.key`.
 
 use super::Map;
 use super::scram::{ScramCredential, ScramMechanism};
 
-/// What a token takes besides its principals, in bytes, by estimate.
+/// Estimated memory use of a token in bytes, excluding its principals.
 const TOKEN_BYTES: usize = 1_000;
 
-/// A token. Principals are `User:name`, times milliseconds since 1970.
+/// A delegation token. Principals have the form `User:name`; times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DelegationToken {
-    /// As whom its holder acts.
+    /// The principal that the token authenticates as.
     pub owner: String,
-    /// Who has asked for it.
+    /// The principal that requested the token.
     pub requester: String,
-    /// Who else may renew and expire it.
+    /// Additional principals that may renew or expire the token.
     pub renewers: Vec<String>,
-    /// When it was made.
+    /// When the token was issued.
     pub issue_ms: i64,
-    /// When it ends, unless it is renewed.
+    /// When the token expires unless it is renewed.
     pub expiry_ms: i64,
-    /// When it ends in any case.
+    /// The latest expiry time that a renewal can set.
     pub max_ms: i64,
-    /// SHA-256 of its HMAC, by which requests name it.
+    /// The SHA-256 of the token's HMAC. Requests identify a token by its HMAC.
     pub digest: Vec<u8>,
-    /// Of its HMAC as a password, for SCRAM-SHA-256 and SCRAM-SHA-512: a stranger's login costs no hashing then.
+    /// SCRAM-SHA-256 and SCRAM-SHA-512 credentials with the HMAC as password. Precomputed, so that unauthenticated
+    /// clients cannot trigger password hashing.
     pub credentials: [ScramCredential; 2],
 }
 
 impl DelegationToken {
-    /// That of a mechanism.
+    /// Returns the token's credential for `mechanism`.
     pub fn credential(&self, mechanism: ScramMechanism) -> &ScramCredential {
         &self.credentials[usize::from(mechanism == ScramMechanism::Sha512)]
     }
 
-    /// Whether the principal may renew and expire it.
+    /// Returns true if `principal` may renew or expire the token.
     pub fn is_of(&self, principal: &str) -> bool {
         self.principals().any(|own| own == principal)
     }
@@ -55,16 +57,16 @@ impl DelegationToken {
         }
     }
 
-    /// What it takes of memory.
+    /// Returns the token's estimated memory use, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         TOKEN_BYTES + self.principals().map(|name| size_of::<String>() + name.len()).sum::<usize>()
     }
 
-    /// Those who may.
+    /// Returns the principals that may renew or expire the token: owner, requester and renewers.
     pub fn principals(&self) -> impl Iterator<Item = &String> {
         [&self.owner, &self.requester].into_iter().chain(&self.renewers)
     }
 }
 
-/// All tokens, by their ids.
+/// All delegation tokens, by token id.
 pub(crate) type Tokens = Map<String, DelegationToken>;

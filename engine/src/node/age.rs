@@ -1,7 +1,9 @@
-//! How many minutes a broker of a cluster has lived on its disk: a number that the disk has first, and then the metadata.
+//! The disk generation: a counter that detects a broker disk restored from an older copy.
 //!
-//! Incarnations tell a copy from before the last start (rule R14 of the model `replication`). This tells one that was taken while the
-//! broker ran, once that has gone on for two minutes more. A block that cannot be read says nothing.
+//! A broker in a cluster increments the counter every minute, first on its disk and then in the cluster metadata.
+//! Incarnation ids already detect a copy made before the last startup (replication R14: an older disk loses
+//! eligibility). The generation also detects a copy made while the broker was running, provided that it ran for two
+//! more minutes. An unreadable counter is not taken as evidence either way.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,22 +14,22 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Io, OpenMode};
 use crate::quorum::METADATA_DIRECTORY;
 
-/// "CLA1": an age, in its first version.
+/// Magic number of the disk generation file, format version 1.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLA1");
 
-/// The file that has it.
+/// Handle to the file that stores the disk generation.
 pub(super) struct Age {
     io: Io,
     directory: PathBuf,
 }
 
 impl Age {
-    /// Beside the metadata log of that data directory.
+    /// Returns a handle to the generation file in the metadata directory of `data_dir`.
     pub(super) fn of(io: &Io, data_dir: &Path) -> Age {
         Age { io: io.clone(), directory: data_dir.join(METADATA_DIRECTORY) }
     }
 
-    /// 0 if it was never written; `None` if it cannot be told.
+    /// Reads the generation. Returns 0 if it was never written, and `None` if the file is unreadable or corrupt.
     pub(super) async fn read(&self) -> Option<u64> {
         let file = match self.io.open(&self.directory.join("age"), OpenMode::Read).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(0),
@@ -40,10 +42,10 @@ impl Age {
         (magic == MAGIC && crc == crc32c::crc32c(&age.to_le_bytes())).then_some(age)
     }
 
-    /// Makes it durable.
+    /// Writes the generation durably.
     ///
     /// # Errors
-    /// The disk's. It then says this, what it said before, or nothing.
+    /// Any I/O error. The file then holds the new value, holds the old value, or is unreadable.
     pub(super) async fn write(&self, age: u64) -> io::Result<()> {
         let mut bytes = Vec::new();
         bytes.put_u32_le(MAGIC);

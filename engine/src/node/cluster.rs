@@ -1,4 +1,5 @@
-//! The metadata core of a node of a cluster: its member of the quorum, and what goes between that and the shards.
+//! The metadata core in cluster mode: runs the node's quorum member and relays images, requests and events between it
+//! and the shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,34 +36,36 @@ use crate::quorum::member::{Member, MemberConfig, News};
 use crate::quorum::storage::metadata_log::MetadataLog;
 use crate::shard::Shard;
 
-/// A broker that is to stop waits so long for others to take its partitions.
+/// Maximum time that a controlled shutdown waits for partition leadership to move to other brokers.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
-/// So many of those that need it are named.
+/// Maximum number of at-risk partitions listed in the shutdown warning.
 const NAMED_PARTITIONS: usize = 10;
 
-/// Between two looks at what the metadata say of this node.
+/// Interval between checks that the metadata has this node's current node info.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
 const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// So often a disk is a step older.
+/// Interval between increments of the disk generation.
 const AGE_STEP: Duration = Duration::from_mins(1);
 
-/// Between two counts of the partitions, of which so many cost one (see [`Pace`]).
+/// Interval between updates of the cluster metrics. Scanning `PARTITIONS_PER_COST` partitions costs one [`YieldBudget`]
+/// unit.
 const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
-/// How a node is part of a cluster.
+/// A node's cluster membership and network settings.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// The controllers that found the cluster, as `HOST:PORT`; afterwards hints where to find it.
+    /// The initial controllers, as `HOST:PORT` by node id. They bootstrap the cluster; afterwards the list is only an
+    /// address hint.
     pub controllers: BTreeMap<i32, String>,
-    /// Where it listens for other nodes.
+    /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
-    /// How it knows them.
+    /// How this node authenticates other nodes.
     pub trust: Trust,
-    /// Where clients reach it as a broker, and other nodes.
+    /// The endpoints advertised to clients and to other nodes.
     pub endpoints: Vec<Endpoint>,
-    /// Where clients reach it as a controller, if anywhere.
+    /// The endpoint at which clients can reach this node as a controller, if any.
     pub controller_endpoint: Option<Endpoint>,
 }
 
@@ -82,14 +85,14 @@ impl NodeConfig {
     }
 }
 
-/// The locks of a stopped node's data directories, and where its metadata log is.
+/// Locks a stopped node's data directories. Returns the locks and the path of the metadata log directory.
 ///
 /// # Errors
-/// If the node runs, or has no metadata log there.
+/// If the node is running, or the directories contain no metadata log.
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
     let directory = find_metadata(io, data_dirs).await?.join(METADATA_DIRECTORY);
     if !MetadataLog::is_in(io, &directory).await.unwrap_or(false) {
-        return Err(StartError(format!("there is no metadata log in {}", directory.display())));
+        return Err(StartError(format!("no metadata log found in {}", directory.display())));
     }
     let mut locks = Vec::new();
     for data_dir in data_dirs {
@@ -98,7 +101,8 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
     Ok((locks, directory))
 }
 
-/// What the journals make doubtful (R14, R21).
+/// Lists the logs that may have lost data according to recovery (replication R14: a log with an unproven end loses
+/// eligibility; R21: a corrupt range by itself does not).
 fn doubts(recovered: &Recovered, accept_loss: bool, age: Option<u64>) -> Doubts {
     let those =
         |is: fn(&RecoveredLog) -> bool| recovered.logs.iter().filter(|(_, log)| is(log)).map(|(id, _)| *id).collect();
@@ -115,7 +119,7 @@ fn doubts(recovered: &Recovered, accept_loss: bool, age: Option<u64>) -> Doubts 
     }
 }
 
-/// Names the partitions that cannot do without this broker.
+/// Logs a warning that lists the partitions that will be under min ISR once this broker stops.
 fn warn_of_stop(image: &MetadataImage, own: i32) {
     let mut needing = image.topics.values().flat_map(|topic| {
         let min = image.min_insync_replicas(topic);
@@ -128,14 +132,15 @@ fn warn_of_stop(image: &MetadataImage, own: i32) {
     if !named.is_empty() {
         let count = named.len() + needing.count();
         tracing::warn!(
-            "without this broker {count} partition(s) have too few in sync to take records, as {}",
+            "stopping this broker leaves {count} partition(s) with too few in-sync replicas to accept \
+             records, including {}",
             named.join(", ")
         );
     }
 }
 
 impl Core {
-    /// Starts the node's member; gives it when it has a cluster.
+    /// Starts the node's quorum member and waits until it has bootstrapped or joined a cluster.
     pub(super) async fn join(
         &self,
         cluster: &ClusterConfig,
@@ -145,7 +150,7 @@ impl Core {
         let (member, core) = (Rc::<Member>::default(), self.clone());
         let run = member.clone().run(self.io().clone(), self.config().of_member(cluster, data_dir));
         self.io().spawn(Class::Foreground, async move {
-            let error: io::Error = run.await.expect_err("it goes on until it cannot");
+            let error: io::Error = run.await.expect_err("the quorum member task only returns with an error");
             core.0.expelled.set(error.to_string());
         });
         self.0.member.replace(Some(member.clone()));
@@ -153,8 +158,8 @@ impl Core {
         Ok((member, joined.sender))
     }
 
-    /// Registers the broker with what its journals say, and with the partitions whose directories are missing. Gives an image that is as
-    /// new as any that its disk has known.
+    /// Registers the broker with the controller, reporting the logs that may have lost data and those whose directories
+    /// are missing. Returns a metadata image at least as new as any that this disk has seen.
     pub(super) async fn register_in(
         &self,
         member: &Member,
@@ -163,13 +168,14 @@ impl Core {
         without_files: BTreeSet<PartitionId>,
     ) -> Result<Arc<MetadataImage>, StartError> {
         let config = self.config();
-        let endpoints = config.cluster.as_ref().expect("it has a member").endpoints.clone();
+        let endpoints = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
         let mut doubts = doubts(recovered, config.accept_loss, Age::of(self.io(), data_dir).read().await);
         if doubts.is_older_copy(&member.image(), config.node_id) {
             tracing::warn!(
-                "{} is blank or an older copy: this broker is in sync with no partition until it has caught up",
+                "{} is empty or was restored from an older copy; this broker leaves every ISR until it has \
+                 caught up",
                 data_dir.display()
             );
         }
@@ -181,9 +187,10 @@ impl Core {
                 .partition(id.topic_id, id.partition)
                 .is_some_and(|state| state.seats().all(|seat| seat != config.node_id))
         };
-        // These have all anew from their leaders. A last seat waits for its directory, which may only not be mounted.
+        // Reset these logs, to be replicated again from their leaders. The last electable replica instead waits for its
+        // directory, which may just be unmounted.
         for id in without_files.iter().filter(is_seatless) {
-            let log = recovered.logs.get_mut(id).expect("a checkpoint or a journal has named its files");
+            let log = recovered.logs.get_mut(id).expect("a log with missing files must be among the recovered logs");
             let record = LogRecord { ownership: log.record.ownership, cut: log.record.cut, ..LogRecord::new(*id) };
             *log = RecoveredLog { record, pieces: Vec::new() };
         }
@@ -194,7 +201,8 @@ impl Core {
         or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
     }
 
-    /// Publishes the member's images, and takes it the shards' requests, for ever.
+    /// Publishes the quorum member's metadata images to the shards, and forwards their controller requests to it. Never
+    /// returns.
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.tell(move |news| core.get().map_or((), |core| core.pass_on(news)));
@@ -212,7 +220,7 @@ impl Core {
                     self.0.control_bell.until(|| self.0.controls.borrow_mut().pop_front()).await;
                 let (core, reply) = (self.clone(), member.ask(self.io(), request));
                 self.io().spawn(Class::Foreground, async move {
-                    core.send(from, Message::ControlReply(token, reply.await.expect("each request has its reply")));
+                    core.send(from, Message::ControlReply(token, reply.await.expect("the quorum member must reply to every controller request")));
                 });
             }
         };
@@ -223,16 +231,17 @@ impl Core {
         .await
     }
 
-    /// Has the metadata say what this node is, whenever they name it and say something else; and lets a broker's disk age.
+    /// Keeps this node's info in the cluster metadata up to date once the metadata lists the node. On a broker, also
+    /// increments the disk generation periodically.
     async fn introduce(&self, member: &Member, disk: Age) {
         let (config, id) = (self.config(), self.config().node_id);
-        let cluster = config.cluster.as_ref().expect("it has a member");
+        let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
         let for_nodes = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
         let age = disk.read().await.or(member.image().profiles.get(&id).map(|profile| profile.age)).unwrap_or(0);
         let mut introduction = Introduction {
             id,
             directory_id: member.joined().await.directory_id,
-            address: for_nodes.expect("other nodes reach it").address(),
+            address: for_nodes.expect("the node's endpoints must include the cluster listener").address(),
             profile: Profile {
                 age,
                 static_min_isr: min_isr::static_values(&config.settings),
@@ -247,7 +256,8 @@ impl Core {
                 aged = self.io().now();
                 match disk.write(introduction.profile.age + 1).await {
                     Ok(()) => introduction.profile.age += 1,
-                    Err(error) => tracing::warn!("the age of this broker's disk stays as it is for now: {error}"),
+                    Err(error) => tracing::warn!("failed to update the disk generation file, which detects restored disks; will retry: \
+                         {error}"),
                 }
             }
             self.io().sleep(INTRODUCTION_INTERVAL).await;
@@ -260,7 +270,7 @@ impl Core {
         loop {
             let (image, hears_controller) =
                 (self.image(), member.controller_heard().is_some_and(|at| self.io().now().since(at) < lease));
-            // A broker goes on without one.
+            // Only a controller-only node becomes unready without an active controller. A broker keeps serving.
             self.io().stats().is_unready.set((!hears_controller && !self.config().is_broker()).into());
             stats.is_controller.set(member.is_active().into());
             stats.metadata_lag.set(member.lag());
@@ -292,7 +302,8 @@ impl Core {
         match news {
             News::Lease(lease) => (0..self.shards()).for_each(|shard| self.send(shard, Message::Lease(lease))),
             News::LeftBehind => (0..self.shards()).for_each(|shard| self.send(shard, Message::LeftBehind)),
-            // Who believes in other cores has not seen this process's registration yet.
+            // A peer that assumes a different shard count has not seen this incarnation's registration yet, and is
+            // disconnected.
             News::Stream(from, route, stream)
                 if route.to_shards as usize == self.shards()
                     && route.to < route.to_shards
@@ -329,9 +340,10 @@ impl Core {
         }
     }
 
-    /// Answers when the cluster knows that.
+    /// Reports to the controller that this broker is ready or stopping, and replies once that has taken effect (or,
+    /// when stopping, timed out).
     pub(super) async fn change_presence(self, from: usize, token: u64, presence: Presence) {
-        let member = self.0.member.borrow().clone().expect("the start has made it");
+        let member = self.0.member.borrow().clone().expect("startup must have created the quorum member");
         match presence {
             Presence::Ready => {
                 self.wait_for_static_min_isr(&member).await;
@@ -341,7 +353,8 @@ impl Core {
                 warn_of_stop(&member.image(), self.config().node_id);
                 let late = async {
                     self.io().sleep(HAND_OVER_PATIENCE).await;
-                    tracing::warn!("no controller has taken this broker's partitions from it; it stops all the same");
+                    tracing::warn!("controlled shutdown timed out before the controller moved partition leadership away; \
+                         stopping anyway");
                 };
                 or(member.hand_over(), late).await;
             }
@@ -349,7 +362,7 @@ impl Core {
         self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
     }
 
-    /// Asks the controller for the changes that the shard's leaders want, all that wait at once, for ever.
+    /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.
     pub(super) async fn change_isrs(&self, shard: &Shard) {
         loop {
             let changes = shard.next_isr_changes().await;

@@ -1,7 +1,7 @@
-//! Coordinators, for who has to ask one: which partition's leader it is, and what it answers.
+//! Locates group, transaction and share coordinators, and sends requests to them.
 //!
-//! A key's coordinator is the leader of the internal topic's partition that the key's hash names. The internal topics are
-//! made when somebody first looks for a coordinator.
+//! The coordinator for a key is the leader of the internal topic partition that the key hashes to. Each internal topic
+//! is created when its coordinator is first looked up.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use crate::metadata::image::{MetadataImage, Topic};
 use crate::protocol::ErrorCode;
 use crate::shard::message::{PartitionId, Reply, Request, owner};
 
-/// The node is stopping: there is no answer.
+/// The request got no reply because the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping")]
 pub struct Stopping;
 
-/// The partition, if this broker leads it.
+/// Returns the partition's id if this broker is its leader.
 fn led(core: &Core, topic: &Topic, partition: i32) -> Option<PartitionId> {
     let state = topic.partitions.get(usize::try_from(partition).ok()?)?;
     (state.leader == core.config().node_id).then_some(PartitionId { topic_id: topic.id, partition })
 }
 
-/// Makes the internal topic if it is not there. The inner error is for the client.
+/// Creates the internal topic for `kind` if it does not exist. The inner error is the code to return to the client.
 pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>, Stopping> {
     let image = core.image();
     if image.topic(kind.topic()).is_some() {
@@ -42,10 +42,10 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
         }
     };
     let setting = |name: &str, value: String| (name.to_owned(), Some(value));
-    // A share partition's updates have one key and add up, so that none of them may go.
+    // The share state topic must not be compacted: a share partition's updates are incremental and have the same key.
     let (cleanup, more) = match kind {
         Kind::Group => ("compact", None),
-        // An epoch that is forgotten would be given again.
+        // An unclean election could lose a producer epoch, which would then be issued twice.
         Kind::Transaction => ("compact", Some(setting("unclean.leader.election.enable", "false".to_owned()))),
         Kind::Share => ("delete", Some(setting("retention.ms", "-1".to_owned()))),
     };
@@ -70,30 +70,31 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
     let refused = created.into_iter().find_map(|created| created.result.err());
     Ok(match refused {
         Some(refused) if refused.error != ErrorCode::TopicAlreadyExists => {
-            tracing::error!(topic = kind.topic(), error = refused.error.name(), "an internal topic cannot be made");
+            tracing::error!(topic = kind.topic(), error = refused.error.name(), "failed to create an internal topic; its coordinators are unavailable");
             Err(ErrorCode::CoordinatorNotAvailable)
         }
         _ => Ok(()),
     })
 }
 
-/// The partition of the internal topic that a key belongs to, whoever leads it; `None` without that topic.
+/// Returns the internal topic partition that `key` hashes to, whichever broker leads it. `None` if the topic does not
+/// exist.
 pub fn partition_anywhere(image: &MetadataImage, kind: Kind, key: &str) -> Option<PartitionId> {
     let topic = image.topic(kind.topic())?;
     Some(PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) })
 }
 
-/// The broker that is the key's coordinator; `None` if there is none.
+/// Returns the id of the broker that is the coordinator for `key`, or `None` if there is none.
 pub fn leader(image: &MetadataImage, kind: Kind, key: &str) -> Option<i32> {
     let id = partition_anywhere(image, kind, key)?;
     let state = image.partition(id.topic_id, id.partition)?;
     (state.leader >= 0).then_some(state.leader)
 }
 
-/// The partition whose leader is the key's coordinator; this broker leads it.
+/// Returns the internal topic partition for `key`, provided that this broker leads it.
 ///
 /// # Errors
-/// NOT_COORDINATOR if it does not.
+/// `NOT_COORDINATOR` otherwise.
 pub fn partition(core: &Core, kind: Kind, key: &str) -> Result<PartitionId, ErrorCode> {
     let image = core.image();
     let topic = image.topic(kind.topic()).ok_or(ErrorCode::NotCoordinator)?;
@@ -101,7 +102,7 @@ pub fn partition(core: &Core, kind: Kind, key: &str) -> Result<PartitionId, Erro
     led(core, topic, index).ok_or(ErrorCode::NotCoordinator)
 }
 
-/// All partitions of the internal topic that this broker leads.
+/// Returns all partitions of the internal topic that this broker leads.
 pub fn partitions(core: &Core, kind: Kind) -> Vec<PartitionId> {
     let image = core.image();
     let Some(topic) = image.topic(kind.topic()) else { return Vec::new() };
@@ -109,11 +110,11 @@ pub fn partitions(core: &Core, kind: Kind) -> Vec<PartitionId> {
     all.filter_map(|index| led(core, topic, index)).collect()
 }
 
-/// Keys by the partition that they belong to, each with its place among those asked for.
+/// Keys grouped by coordinator partition, each with its index in the request.
 type KeysByPartition = BTreeMap<PartitionId, Vec<(usize, String)>>;
 
-/// Keys by the partition that they belong to; and the places of those whose coordinator
-/// is not here.
+/// Groups `keys` by coordinator partition. Also returns the index and error of each key whose coordinator is not this
+/// broker.
 pub fn by_partition<'k>(
     core: &Core,
     kind: Kind,
@@ -129,14 +130,14 @@ pub fn by_partition<'k>(
     (found, elsewhere)
 }
 
-/// A question that is on its way to a coordinator.
+/// A handle for awaiting the reply to a coordinator request that has been sent.
 pub struct Asked(Receiver<Reply>);
 
 impl Asked {
-    /// The coordinator's answer.
+    /// Waits for the coordinator's reply.
     ///
     /// # Errors
-    /// If the node stops.
+    /// If the node shuts down first.
     pub async fn answer(self) -> Result<coordinator::Reply, Stopping> {
         match self.0.await {
             Some(Reply::Coordinate(reply)) => Ok(reply),
@@ -145,15 +146,16 @@ impl Asked {
     }
 }
 
-/// Asks the coordinator over that partition. The question is on its way when this returns.
+/// Sends a request to this broker's coordinator for partition `id`. The request is sent before this function returns.
 pub fn ask_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> Asked {
     Asked(core.request(owner(id, core.shards()), Request::Coordinate(id, request)))
 }
 
-/// Asks the coordinator of that key, and waits for its answer.
+/// Sends a request to this broker's coordinator for `key` and waits for the reply, which is `NOT_COORDINATOR` if the
+/// coordinator is elsewhere.
 ///
 /// # Errors
-/// If the node stops.
+/// If the node shuts down first.
 pub async fn ask(
     core: &Core,
     kind: Kind,
@@ -166,7 +168,8 @@ pub async fn ask(
     }
 }
 
-/// Asks the coordinator of that key, on whichever broker, what brokers ask each other. The question is on its way when this returns.
+/// Sends an inter-broker request to the coordinator for `key`, on this or another broker. The request is sent before
+/// this function returns, not when the future is polled.
 pub fn ask_anywhere(
     core: &Core,
     kind: Kind,

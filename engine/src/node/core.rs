@@ -1,7 +1,8 @@
-//! One core's handle to the broker: requests to any shard and to the controller, and their answers.
+//! A core's handle to the node, through which it sends requests to any shard or to the controller and receives the
+//! replies.
 //!
-//! The invariant: each question has one answer, in whatever order they come, and who no longer waits for news is
-//! forgotten on the other side too.
+//! Invariants: every request gets exactly one reply, in any order. When a requester stops waiting for new records, the
+//! wait is cancelled on the shard too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -34,80 +35,81 @@ use crate::metadata::brokers::{Broker, Endpoint};
 use crate::protocol::{Refusal, Uuid};
 use crate::quorum::member::{Lease, Member};
 
-/// Between two looks whether a failover is over.
+/// Poll interval while waiting for a failover to complete.
 const FAILOVER_LOOK: Duration = Duration::from_millis(5);
 
-/// What travels between the cores of a broker.
+/// A message between the cores of a node.
 pub enum Message {
-    /// Read the journals of these numbers, each in the data directory of that number.
+    /// Startup: asks a shard to read these journals, each given as (data directory index, journal number).
     ReadJournals(Vec<(usize, usize)>),
-    /// What they say; or why they cannot be read.
+    /// Startup: the contents of the journals that a shard read, or the error.
     JournalsRead(Result<Vec<Reading>, StartError>),
-    /// Hand these logs to the shard.
+    /// Startup: hands a shard its recovered logs.
     Start(Box<StartOf>),
-    /// The shard has taken over what it was handed, durably; or has not.
+    /// Startup: the shard has made its recovered logs durable, or failed to.
     Adopted(Result<(), StartError>),
-    /// Old files may be given up now.
+    /// Startup: allows a shard to release its old journal files.
     Release,
-    /// The shard has given them up; or could not.
+    /// Startup: the shard has released its old journal files, or failed to.
     Released(Result<(), StartError>),
-    /// The broker is ready; or cannot be.
+    /// Startup has completed on all cores, or has failed.
     Ready(Result<(), StartError>),
-    /// A request, its sender and the token of its answer.
+    /// A shard request, with the sending core's index and a token that the reply echoes.
     Request(usize, u64, Request),
-    /// The answer to the sender's token.
+    /// The reply to the shard request with this token.
     Reply(u64, Reply),
-    /// The sender no longer waits for the answer to this token. It is answered at once, if it is not on its way.
+    /// Cancels the wait identified by the sending core and token. The shard replies immediately unless it already has.
     Cancel(usize, u64),
-    /// A request to the controller.
+    /// A controller request, with the sending core's index and a token that the reply echoes.
     Control(usize, u64, ControllerRequest),
-    /// Its answer.
+    /// The reply to the controller request with this token.
     ControlReply(u64, ControllerReply),
-    /// A connection that the receiver serves from now on.
+    /// A client connection for the receiving core to serve.
     Connection(DetachedStream, Accepted),
-    /// To the metadata core of a cluster's node; answered as a request to the controller.
+    /// Asks the metadata core to report a broker state change to the cluster. The reply is a `ControlReply`.
     Presence(usize, u64, Presence),
-    /// The controller has answered a heartbeat.
+    /// The controller has responded to a heartbeat, which extends the broker's lease.
     Lease(Lease),
-    /// See [`crate::quorum::member::News::LeftBehind`].
+    /// This node's metadata is known to be stale; see [`crate::quorum::member::MemberEvent::StaleMetadata`].
     LeftBehind,
-    /// A connection that a shard of another broker has opened to the receiver.
+    /// A replication connection from a shard of another broker, for the receiving shard to serve.
     Stream(Sender, Route, DetachedStream),
 }
 
-/// Whose connection it is, and to which listener.
+/// The origin of an accepted client connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Accepted {
-    /// The client.
+    /// The client's address.
     pub peer: SocketAddr,
-    /// The listener's place among those of the node.
+    /// Index of the listener that accepted the connection.
     pub listener: usize,
 }
 
-/// What a broker tells its cluster of itself.
+/// A lifecycle state that a broker reports to the controller.
 #[derive(Debug, Clone, Copy)]
 pub enum Presence {
-    /// It may be given partitions to lead.
+    /// The broker has started and can be elected partition leader.
     Ready,
-    /// They are to be taken from it.
+    /// The broker is shutting down, and its partitions should get other leaders.
     Stopping,
 }
 
-/// What a shard starts from.
+/// The recovered state that the metadata core hands to a shard at startup.
 pub struct StartOf {
     pub(super) image: Arc<MetadataImage>,
     pub(super) journal: Option<RecoveredJournal>,
     pub(super) logs: Vec<RecoveredLog>,
-    /// See [`Recovered::is_unproved`].
+    /// True if the contents of a corrupt journal commit group are unknown, so partitions missing from the journal may
+    /// have lost records; see [`Recovered::is_unproved`].
     pub(super) is_unproved: bool,
-    /// See [`Recovered::clock_s`].
+    /// The last trusted wall-clock time; see [`Recovered::clock_s`].
     pub(super) clock_s: u32,
     pub(super) places: Places,
-    /// What its frames say, in a cluster.
+    /// The identity that this node puts on frames to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
 }
 
-/// The answer to a request that waits for something. Whoever drops it no longer waits, and its shard is told.
+/// A future for the reply to a long-poll request. Dropping it cancels the wait on the shard.
 pub struct Waiting {
     core: Core,
     shard: usize,
@@ -134,25 +136,25 @@ impl Drop for Waiting {
     }
 }
 
-/// What a core is made of.
+/// The per-core state shared by all clones of a `Core`.
 pub(crate) struct CoreState {
     pub(super) io: Io,
     pub(super) mailbox: Mailbox<Message>,
     pub(super) config: Arc<NodeConfig>,
-    /// The newest image that every core has applied.
+    /// The latest metadata image that every core has applied.
     pub(super) shown: ShownImage,
     pub(super) shard: RefCell<Option<Rc<Shard>>>,
     pub(super) next_token: Cell<u64>,
     pub(super) replies: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     pub(super) control_replies: RefCell<BTreeMap<u64, local::Sender<ControllerReply>>>,
-    /// Requests to the controller, on the metadata core.
+    /// Queued controller requests. Used only on the metadata core.
     pub(super) controls: RefCell<VecDeque<(usize, u64, ControllerRequest)>>,
     pub(super) control_bell: Bell,
     pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
     pub(super) connection_bell: Bell,
     pub(super) accounts: Accounts,
     pub(super) failure: DiskFailure,
-    /// On the metadata core of a cluster's node; and why that has ended.
+    /// The quorum member, on the metadata core in cluster mode. If it terminates, `expelled` holds the reason.
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: DiskFailure,
 }
@@ -169,56 +171,56 @@ impl Carrier for CoreState {
 impl CoreState {
     fn take_reply(&self, token: u64, reply: Reply) {
         let sender = self.replies.borrow_mut().remove(&token);
-        sender.expect("each answer has its question").send(reply);
+        sender.expect("a shard reply must match a pending request").send(reply);
     }
 }
 
-/// One core's handle to the broker.
+/// One core's handle to the node: sends requests to shards and to the controller, and provides the current metadata.
 #[derive(Clone)]
 pub struct Core(pub(super) Rc<CoreState>);
 
-/// A core for who looks at it and must not keep it.
+/// A weak reference to a `Core`, for observers that must not keep it alive.
 pub struct WeakCore(Weak<CoreState>);
 
 impl WeakCore {
-    /// The core, if it is still there.
+    /// Returns the core, or `None` if it has been dropped.
     pub fn get(&self) -> Option<Core> {
         self.0.upgrade().map(Core)
     }
 }
 
 impl Core {
-    /// The core's handle to the world.
+    /// Returns the core's I/O handle.
     pub fn io(&self) -> &Io {
         &self.0.io
     }
 
-    /// How many shards there are.
+    /// Returns the number of shards of this node.
     pub fn shards(&self) -> usize {
         self.0.config.shards
     }
 
-    /// The layout of the broker.
+    /// Returns the node's static configuration.
     pub(crate) fn config(&self) -> &NodeConfig {
         &self.0.config
     }
 
-    /// The newest image that every core has applied.
+    /// Returns the latest metadata image that every core has applied.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.0.shown.borrow().clone()
     }
 
-    /// A handle that does not keep the core.
+    /// Returns a weak reference to this core.
     pub fn downgrade(&self) -> WeakCore {
         WeakCore(Rc::downgrade(&self.0))
     }
 
-    /// The core's memory by its use; its shard has the same.
+    /// Returns the core's memory budget, which its shard also uses.
     pub fn accounts(&self) -> &Accounts {
         &self.0.accounts
     }
 
-    /// Shows the states of this core's shard among what it counts; the metadata core has none.
+    /// Updates this core's gauges for memory usage and, if it has a shard, for the shard's state.
     pub fn publish_figures(&self) {
         for (class, gauge) in accounts::Class::ALL.iter().zip(&self.0.io.stats().accounts) {
             gauge.set(self.0.accounts.used(*class) as i64);
@@ -228,18 +230,18 @@ impl Core {
         }
     }
 
-    /// Completes when the disk has failed under this core: the process must leave.
+    /// Waits for a fatal disk failure on this core and returns its description. The process must then exit.
     pub async fn failed(&self) -> String {
         self.0.failure.wait().await
     }
 
-    /// Completes when the node cannot be part of its cluster any more, with a sentence: the process must leave.
+    /// Waits until the node can no longer be part of its cluster, and returns the reason. The process must then exit.
     pub async fn expelled(&self) -> String {
         self.0.expelled.wait().await
     }
 
-    /// Asks the shard that leads a partition, on whichever broker; only what brokers ask each other. The future gives `None` if no
-    /// leader was reached, or its answer was lost.
+    /// Sends an inter-broker request to the shard that leads a partition, on this or another broker. The receiver
+    /// yields `None` if no leader was reached or the reply was lost.
     pub(super) fn ask_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         match self.config().cluster {
             Some(_) => self.shard().ask_leader(id, request),
@@ -247,19 +249,21 @@ impl Core {
         }
     }
 
-    /// Whether this broker of a cluster hears no controller, and this core none of the brokers that it replicates with.
+    /// Returns true if this broker has lost contact with the controller, and this core with every broker it replicates
+    /// with. Always false in single-node mode.
     pub fn is_isolated(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_isolated()
     }
 
-    /// Whether other nodes have shown this core that its metadata are old, and it gets no newer ones: its disk hangs, or it does not
-    /// reach the controller.
+    /// Returns true if other nodes have revealed this core's metadata to be stale and no update is arriving, because
+    /// the disk hangs or the controller is unreachable.
     pub fn is_left_behind(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_left_behind()
     }
 
-    /// If a connection with another broker has just ended, or a silent one's lease is about to, waits until the metadata have that one
-    /// fenced; if this one has no lease, until it has; or for `longest`.
+    /// Waits, for at most `timeout`, until an imminent failover shows in the metadata. If a broker has just
+    /// disconnected or its lease is about to expire, waits until it is fenced. If this broker has no lease, waits until
+    /// it has one.
     pub async fn after_failover(&self, longest: Duration) {
         let until = self.io().now() + longest;
         while self.config().cluster.is_some()
@@ -271,13 +275,13 @@ impl Core {
     }
 
     fn shard(&self) -> Rc<Shard> {
-        self.0.shard.borrow().clone().expect("this is a shard's core")
+        self.0.shard.borrow().clone().expect("this core must have a shard")
     }
 
-    /// Queues the request for that shard at once, in the order of the calls. The future gives the answer, or
-    /// `None` if the broker is going away.
+    /// Sends a request to a shard immediately; requests are queued in call order. The receiver yields the reply, or
+    /// `None` if the broker is shutting down.
     pub fn request(&self, shard: usize, request: Request) -> local::Receiver<Reply> {
-        assert!(shard < self.shards(), "there is no shard {shard}");
+        assert!(shard < self.shards(), "shard index {shard} is out of range");
         let (sender, receiver) = local::oneshot();
         match self.own_shard(shard) {
             Some(own) => own.handle(request, ReplyTo::Local(sender)),
@@ -290,7 +294,7 @@ impl Core {
         receiver
     }
 
-    /// As [`Core::request`], for one that waits for news: it is cancelled when the answer is no longer waited for.
+    /// Like [`Core::request`], for a long-poll request. Dropping the returned future cancels the wait.
     pub fn wait(&self, shard: usize, request: Request) -> Waiting {
         let (sender, reply) = local::oneshot();
         let (token, own_number) = (self.token(), self.0.io.core());
@@ -310,22 +314,23 @@ impl Core {
         }
     }
 
-    /// The shard of that number, if it is this core's.
+    /// Returns the shard with index `number` if it runs on this core.
     fn own_shard(&self, number: usize) -> Option<Rc<Shard>> {
         self.0.shard.borrow().as_ref().filter(|_| number == self.0.io.core()).cloned()
     }
 
-    /// Requests that wait on this core, for stable storage or for news.
+    /// Returns the number of requests on this core that are waiting for stable storage or for new records.
     pub fn waiting(&self) -> usize {
         self.0.shard.borrow().as_ref().map_or(0, |shard| shard.waiting())
     }
 
-    /// Answers that this core waits for from others.
+    /// Returns the number of shard requests from this core that are still awaiting a reply.
     pub fn replies_under_way(&self) -> usize {
         self.0.replies.borrow().len()
     }
 
-    /// Asks the controller; answered when the change is durable and in force on every core.
+    /// Sends a request to the controller. Returns once the change is durable and applied on every core, or `None` if
+    /// the node is shutting down.
     pub async fn controller(&self, request: ControllerRequest) -> Option<ControllerReply> {
         self.ask_metadata_core(|from, token| Message::Control(from, token, request)).await
     }
@@ -338,45 +343,47 @@ impl Core {
         receiver.await
     }
 
-    /// Registers this broker, whose listeners are there: from then on images name it. `None` if the broker is going away.
+    /// Announces this broker once its listeners are open, so that it appears in the metadata. Returns `None` if the
+    /// broker is shutting down.
     pub async fn register(&self, endpoints: Vec<Endpoint>, rack: Option<String>) -> Option<Result<(), Refusal>> {
         let (io, config) = (self.io(), self.config());
         if config.cluster.is_some() {
-            // It was registered before its logs were opened.
+            // In a cluster, the broker registered before opening its logs, so it only has to report that it is ready.
             return self
                 .ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Ready))
                 .await
                 .map(|_| Ok(()));
         }
         let incarnation = Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64())).to_be_bytes());
-        let shards = u32::try_from(config.shards).expect("a machine has fewer cores");
+        let shards = u32::try_from(config.shards).expect("the shard count must fit in a u32");
         let broker = Broker { id: config.node_id, incarnation, endpoints, rack, shards, ..Broker::default() };
         match self.controller(ControllerRequest::RegisterBroker(broker)).await? {
             ControllerReply::RegisterBroker(result) => Some(result),
-            other => unreachable!("not the answer to this request: {other:?}"),
+            other => unreachable!("unexpected reply to RegisterBroker: {other:?}"),
         }
     }
 
-    /// Has other brokers take what this one leads, as far as that can be within some seconds.
+    /// Moves the leadership of this broker's partitions to other brokers (controlled shutdown). Waits a few seconds at
+    /// most.
     pub async fn give_up_leadership(&self) {
         if self.config().cluster.is_some() && self.config().is_broker() {
             self.ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Stopping)).await;
         }
     }
 
-    /// Gives a connection to another core, which gets it from [`Core::next_connection`].
+    /// Passes a client connection to another core, which receives it from [`Core::next_connection`].
     pub fn hand_over(&self, core: usize, stream: DetachedStream, accepted: Accepted) {
-        assert!(core < self.config().serving_cores(), "a broker's metadata core has no connections");
+        assert!(core < self.config().serving_cores(), "a broker's metadata core must not be given client connections");
         self.send(core, Message::Connection(stream, accepted));
     }
 
-    /// The next connection that was given to this core.
+    /// Waits for the next client connection passed to this core.
     pub async fn next_connection(&self) -> (Stream, Accepted) {
         let (stream, accepted) = self.0.connection_bell.until(|| self.0.connections.borrow_mut().pop_front()).await;
         (self.0.io.adopt(stream), accepted)
     }
 
-    /// Stops every shard cleanly, so that the next start has nothing to replay; whether all could.
+    /// Shuts down every shard. Returns true if all stopped cleanly, so that the next startup has nothing to replay.
     pub async fn stop(&self) -> bool {
         let stops: Vec<_> = (0..self.shards()).map(|shard| self.request(shard, Request::Stop)).collect();
         let mut are_clean = true;
@@ -386,7 +393,7 @@ impl Core {
         are_clean
     }
 
-    /// Sends on what the shard asks of others, for ever.
+    /// Task that forwards the shard's requests to other cores. Never returns.
     pub(super) async fn forward(&self, shard: &Shard) {
         loop {
             let (to, request, sender) = shard.next_outgoing().await;
@@ -397,7 +404,7 @@ impl Core {
     }
 
     fn carrier(&self) -> Weak<dyn Carrier> {
-        // Named, so that it is unsized here.
+        // The explicit type makes the coercion to a trait object happen after the downgrade.
         let carrier: Weak<CoreState> = Rc::downgrade(&self.0);
         carrier
     }
@@ -424,13 +431,13 @@ impl Core {
         match message {
             Message::Request(from, token, request) => {
                 let shard = self.0.shard.borrow().clone();
-                let shard = shard.expect("only shards are asked");
+                let shard = shard.expect("a shard request must be sent to a core that has a shard");
                 shard.handle(request, ReplyTo::Remote(self.carrier(), from, token));
             }
             Message::Reply(token, reply) => self.0.take_reply(token, reply),
             Message::Cancel(from, token) => {
                 let shard = self.0.shard.borrow().clone();
-                shard.expect("only shards are asked to wait").cancel((from, token));
+                shard.expect("a cancellation must be sent to a core that has a shard").cancel((from, token));
             }
             Message::Control(from, token, request) => {
                 assert_eq!(self.io().core(), self.shards(), "only the metadata core may queue controller requests");
@@ -439,7 +446,7 @@ impl Core {
             }
             Message::ControlReply(token, reply) => {
                 let sender = self.0.control_replies.borrow_mut().remove(&token);
-                sender.expect("each answer has its question").send(reply);
+                sender.expect("a controller reply must match a pending request").send(reply);
             }
             Message::Connection(stream, accepted) => {
                 self.0.connections.borrow_mut().push_back((stream, accepted));
@@ -459,15 +466,15 @@ impl Core {
             | Message::Adopted(_)
             | Message::Release
             | Message::Released(_)
-            | Message::Ready(_) => unreachable!("the start is over"),
+            | Message::Ready(_) => unreachable!("received a startup message after startup completed"),
         }
     }
 
-    /// The next message of the start.
+    /// Waits for the next message during startup. `early` buffers messages that were received but not yet handled.
     pub(super) async fn next_of_start(&self, early: &mut VecDeque<Message>) -> Message {
         if early.is_empty() {
             early.extend(self.0.mailbox.receive().await);
         }
-        early.pop_front().expect("a mailbox gives at least one message")
+        early.pop_front().expect("a mailbox receive must return at least one message")
     }
 }

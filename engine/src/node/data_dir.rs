@@ -1,9 +1,14 @@
-//! The data directories: whose they are, where in them what is, and what a start refuses.
+//! Layout, locking and startup checks of the data directories.
 //!
-//! `@lock` claims one for a process and says whose it is (`identity.rs`; `meta.properties`, which others belong to it),
-//! `@journal/<core>` are journals, `@quarantine` is what may be of use to a person after damage. Partitions are in
-//! `<topic>-<partition>` or `@<topic id>-<partition>`, copies of those that move in `@moving-<topic id>-<partition>`; others may
-//! have put directories with such names there too. One of them has `@metadata`, the metadata log.
+//! - `@lock`: locks the directory for one process, and records its node id and format version.
+//! - `meta.properties`: identifies the cluster and the node's other data directories.
+//! - `@journal/<core>`: a shard's journal.
+//! - `@quarantine`: data set aside after corruption, for manual inspection.
+//! - `@metadata`: the metadata log, in exactly one data directory.
+//! - `<topic>-<partition>` or `@<topic id>-<partition>`: a partition.
+//! - `@moving-<topic id>-<partition>`: the copy of a partition being moved here.
+//!
+//! A directory with a partition-like name may also have been created by something other than the broker.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +28,8 @@ use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
 
-/// Makes a directory if it is not there. Its name is flushed also if it is: an earlier start may have been
-/// killed before it came to that, and what is then put into the directory is no safer than its name.
+/// Creates a directory if needed, and flushes its parent. Flushes even if it already existed, because an earlier
+/// startup may have been killed before the flush, and the contents are only as durable as the directory entry.
 pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
     let made = io.create_dir(dir).await;
     let was_there = matches!(&made, Err(error) if error.kind() == io::ErrorKind::AlreadyExists);
@@ -37,26 +42,26 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
         None => Ok(()),
     };
     match flushed {
-        // One that others have made may lie where this process may not look.
+        // The parent of a directory created by the operator may be unreadable to this process.
         Err(error) if was_there && error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::warn!(dir = %dir.display(), "nobody can tell whether its name is on stable storage: {error}");
+            tracing::warn!(dir = %dir.display(), "cannot flush the parent directory, so this directory's entry may not be on stable storage: {error}");
             Ok(())
         }
         flushed => flushed,
     }
 }
 
-/// Behind a journal's number: it is being removed, and nobody reads it.
+/// Name suffix of a journal directory that is pending deletion. Recovery ignores such directories.
 pub(super) const GONE: &str = "-gone";
 
-/// Removes what is left of journals that are being removed.
+/// Deletes the journal directories under `root` that are marked for deletion.
 pub(super) async fn remove_gone_journals(io: &Io, root: &Path) -> io::Result<()> {
     let entries = io.read_dir(root).await?;
-    // A part of its files is not to come back under the old name.
+    // Make the rename durable first, so that a crash cannot bring back a partial journal under its old name.
     io.sync_dir(root).await?;
     for entry in entries.iter().filter(|entry| entry.is_dir && entry.name.ends_with(GONE)) {
         if let Err(error) = remove_dir_with_files(io, &root.join(&entry.name)).await {
-            tracing::warn!(journal = entry.name, "could not be removed ({error}): the next start tries it again");
+            tracing::warn!(journal = entry.name, "failed to delete an obsolete journal ({error}); will retry at the next startup");
         }
     }
     io.sync_dir(root).await
@@ -74,10 +79,11 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
     journals_dir(data_dir).join(number.to_string())
 }
 
-/// A mirror of the metadata that differs is written anew, also on a full disk: with the room that a journal keeps there.
+/// Releases a journal's reserved disk space if needed, so that a divergent mirror of the metadata log can be rewritten
+/// even on a full disk.
 pub(super) async fn make_room_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
     let journals = match recovery::journals(io, &journals_dir(data_dir)).await {
-        // The first start has none.
+        // There are no journals at the first startup.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         journals => journals?,
     };
@@ -90,24 +96,26 @@ pub(super) async fn make_room_for_metadata(io: &Io, data_dir: &Path) -> io::Resu
     }
 }
 
-/// A broker that was given less memory than before serves what it has, and takes more than that.
+/// Warns if there are more partitions than the memory budget allows, as happens after `--memory` is reduced. The broker
+/// still serves them and exceeds the budget.
 pub(super) fn warn_of_partitions(image: &MetadataImage, most: usize) {
     let partitions = image.topics.values().map(|topic| topic.partitions.len()).sum();
     if partitions > most {
         tracing::warn!(
             partitions,
             most,
-            "there are more partitions than --memory has room for: this broker will take more than it allows; give at \
-             least {}MiB",
+            "there are more partitions than --memory allows, so this broker will exceed its memory limit; \
+             set --memory to at least {}MiB",
             accounts::memory_for_partitions(partitions).div_ceil(1 << 20)
         );
     }
 }
 
-/// The data directory with the metadata log; the first one if a cluster is to be founded.
+/// Returns the data directory that holds the metadata log, or the first directory for a new node.
 ///
 /// # Errors
-/// If there is none but records: to found a new cluster over them would throw every one away. If there are two.
+/// If two directories hold a metadata log. Also if none does but records exist, since bootstrapping a new cluster would
+/// discard them.
 pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Result<&'a Path, StartError> {
     let (mut with_records, mut with_metadata) = (None, None);
     for data_dir in data_dirs {
@@ -121,7 +129,8 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
             && MetadataLog::is_in(io, &metadata).await.map_err(StartError::io(metadata.display()))?;
         match with_metadata {
             Some(other) if is_there => {
-                let what = "both hold a metadata log, and so are those of two brokers; leave one of them out";
+                let what = "both hold a metadata log, so they belong to different brokers; remove one of them from \
+                     --data-dir";
                 let (one, other): (&PathBuf, &PathBuf) = (data_dir, other);
                 return Err(StartError(format!(
                     "the data directories {} and {} {what}",
@@ -136,15 +145,16 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     match (with_metadata, with_records) {
         (Some(data_dir), _) => Ok(data_dir),
         (None, Some(data_dir)) => {
-            let what = "holds records but no metadata log; give all data directories of the broker, restore the newest \
-                        @metadata, or move the directory away to begin anew";
+            let what = "holds records but no metadata log; pass all of the broker's data directories, restore the \
+                 latest @metadata, or move the directory away to start empty";
             Err(StartError(format!("the data directory {} {what}", data_dir.display())))
         }
         (None, None) => Ok(&data_dirs[0]),
     }
 }
 
-/// Partitions and journals move to other data directories, the metadata log does not.
+/// Fails if the directory that holds the metadata log is being evacuated. Only partitions and journals are moved
+/// automatically.
 pub(super) fn refuse_to_empty_metadata(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
     let lasting = &config.data_dirs[..config.lasting_dirs()];
     if lasting.iter().any(|lasting| lasting == data_dir) {
@@ -152,15 +162,16 @@ pub(super) fn refuse_to_empty_metadata(data_dir: &Path, config: &NodeConfig) -> 
     }
     let metadata = data_dir.join(METADATA_DIRECTORY);
     Err(StartError(format!(
-        "the data directory {} cannot be emptied, for it has the metadata log; move {} to {} first, while the broker is stopped",
+        "the data directory {} cannot be emptied because it holds the metadata log; first move {} to {} \
+         while the broker is stopped",
         data_dir.display(),
         metadata.display(),
         lasting[0].display()
     )))
 }
 
-/// A data directory that was not there when the broker started last, or is put back from an older copy: what it has of partitions
-/// has gone on elsewhere, or in the journals. One that holds nothing can be used again.
+/// Fails if a stale data directory (absent during a startup, or restored from an older copy) contains partitions or
+/// journals, because newer versions of them exist elsewhere. A stale directory without such data can be reused.
 pub(super) async fn refuse_older_directories(io: &Io, older: &[PathBuf]) -> Result<(), StartError> {
     for data_dir in older {
         let entries = io.read_dir(data_dir).await.map_err(StartError::io(data_dir.display()))?;
@@ -171,8 +182,9 @@ pub(super) async fn refuse_older_directories(io: &Io, older: &[PathBuf]) -> Resu
         };
         if has_journals || entries.iter().any(|entry| entry.is_dir && is_partition(&entry.name)) {
             return Err(StartError(format!(
-                "the data directory {} is older than the others: the broker has started without it since, or it was put back from \
-                 a copy; leave it out, put all of them back as they were at one moment, or move away what it holds to use it anew",
+                "the data directory {} is older than the others: the broker has run without it, or it was \
+                 restored from a copy; remove it from --data-dir, restore all directories to the same point \
+                 in time, or move its contents away to reuse it",
                 data_dir.display()
             )));
         }
@@ -180,11 +192,11 @@ pub(super) async fn refuse_older_directories(io: &Io, older: &[PathBuf]) -> Resu
     Ok(())
 }
 
-/// Makes the data directory if it is not there, and claims it for this process.
+/// Creates the data directory if needed and locks it for this process. The lock lasts as long as the returned file.
 pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, StartError> {
     make_dir(io, data_dir)
         .await
-        .map_err(StartError::io(format!("the data directory {} cannot be made", data_dir.display())))?;
+        .map_err(StartError::io(format!("cannot create the data directory {}", data_dir.display())))?;
     let path = data_dir.join(identity::NAME);
     let file = io.open(&path, OpenMode::Create).await.map_err(|error| {
         let why = match error.kind() {
@@ -196,7 +208,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
     match lock(io, &file).await {
         Ok(()) => Ok(file),
         Err(error) => Err(StartError(format!(
-            "the data directory {} is in use: {error}; stop the other broker, or give this one a --data-dir of its own",
+            "the data directory {} is in use: {error}; stop the other broker, or use a different --data-dir",
             data_dir.display()
         ))),
     }

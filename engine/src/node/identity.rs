@@ -1,8 +1,8 @@
-//! Whose data directory it is, and in which format: one block in the file that locks the directory.
+//! A data directory's identity: its node id and format version, stored in one block of its lock file.
 //!
-//! The invariant: a broker touches nothing in a directory that another node has filled, or a version that it
-//! does not know. A block that cannot be read says nothing about either, so that it is written anew: it guards
-//! against a wrong flag, and no record depends on it.
+//! An unreadable block is simply rewritten. It only guards against misconfiguration, and no record depends on it.
+//!
+//! Invariant: a broker modifies nothing in a directory that belongs to another node or has an unknown format version.
 
 use std::path::Path;
 
@@ -12,22 +12,24 @@ use super::StartError;
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{File, Io, OpenMode};
 
-/// The file's name.
+/// Name of the lock file in each data directory.
 pub(super) const NAME: &str = "@lock";
-/// "CLDD": the identity of a data directory.
+/// Magic number of the identity block.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
-/// The format of everything in the directory. Magic, CRC and version stay where they are in every one. 2: journals say where
-/// logs were cut, and checkpoints how they were compacted. A start turns an older one into this.
+/// Format version of the whole data directory. The magic number, CRC and version are at the same position in every
+/// version. Version 2 added truncations to journals and compaction state to checkpoints. Older directories are upgraded
+/// at startup.
 const VERSION: u16 = 2;
-/// The oldest that is still read.
+/// The oldest format version that can still be read.
 const OLDEST_VERSION: u16 = 1;
-/// The CRC covers what stands after it.
+/// Byte position in the block at which the CRC's coverage begins.
 const CRC_FROM: usize = 8;
 
-/// Compares the identity in the locked `file` of `data_dir` with this node's, or writes it if there is none.
+/// Checks the identity in the locked `file` of `data_dir` against this node, and writes it if it is missing or of an
+/// older version.
 ///
 /// # Errors
-/// The directory is another node's, or of another format; or the disk fails.
+/// If the directory belongs to another node or has an unsupported format, or on an I/O error.
 pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i32) -> Result<(), StartError> {
     let directory = data_dir.display();
     let failed = || StartError::io(format!("the data directory {directory}"));
@@ -37,17 +39,18 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
     match parse(&block) {
         Some((VERSION, found)) if found == node_id => Ok(()),
         Some((version, found)) if is_known(version) && found != node_id => Err(StartError(format!(
-            "the data directory {directory} is that of node {found}, and this is node {node_id}; start with --node-id \
-             {found}, or with another --data-dir"
+            "the data directory {directory} belongs to node {found}, but this is node {node_id}; start with \
+             --node-id {found}, or with another --data-dir"
         ))),
         Some((version, _)) if !is_known(version) => Err(StartError(format!(
-            "the data directory {directory} has format {version}, and this version of Corelog knows {VERSION}; start \
-             the version that wrote it, or with another --data-dir"
+            "the data directory {directory} has format {version}, but this version of Corelog supports up to \
+             {VERSION}; run the version that wrote it, or use another --data-dir"
         ))),
         _ => match file.write_durable_at(0, encode(VERSION, node_id).freeze()).await {
             Err(error) if unreadable => {
                 tracing::warn!(
-                    "{directory}/@lock can be neither read nor written ({error}): nobody guards against another node"
+                    "{directory}/@lock can be neither read nor written ({error}); continuing without \
+                     checking its node id and format version"
                 );
                 Ok(())
             }
@@ -56,7 +59,7 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
     }
 }
 
-/// The node whose the directory is; `None` if it does not say.
+/// Returns the id of the node that owns the directory, or `None` if the identity is missing or unreadable.
 pub(super) async fn node_of(io: &Io, data_dir: &Path) -> Option<i32> {
     let file = io.open(&data_dir.join(NAME), OpenMode::Read).await.ok()?;
     parse(&file.read_at(0, BLOCK).await.ok()?).map(|(_, node_id)| node_id)
@@ -75,7 +78,7 @@ fn encode(version: u16, node_id: i32) -> Buffer {
     Buffer::copy_of(&block)
 }
 
-/// Version and node id; the latter means something in this version only.
+/// Parses the format version and node id. The node id is only meaningful for a supported version.
 fn parse(block: &[u8]) -> Option<(u16, i32)> {
     let mut block = block.get(..BLOCK)?;
     let crc = crc32c::crc32c(&block[CRC_FROM..]);
@@ -93,13 +96,13 @@ mod tests {
     use crate::io::sim::{Faults, World};
 
     async fn claim(io: Io, node_id: i32) -> Result<(), String> {
-        let file = io.open(Path::new("/lock"), OpenMode::Create).await.expect("the disk is sound");
+        let file = io.open(Path::new("/lock"), OpenMode::Create).await.expect("no disk faults are injected");
         claim_for(&io, &file, Path::new("/data"), node_id).await.map_err(|error| error.to_string())
     }
 
     async fn put(io: Io, block: Buffer) {
-        let file = io.open(Path::new("/lock"), OpenMode::Create).await.expect("the disk is sound");
-        file.write_durable_at(0, block.freeze()).await.expect("the disk is sound");
+        let file = io.open(Path::new("/lock"), OpenMode::Create).await.expect("no disk faults are injected");
+        file.write_durable_at(0, block.freeze()).await.expect("no disk faults are injected");
     }
 
     #[test]
@@ -108,18 +111,18 @@ mod tests {
         let node = world.add_node();
         let claim = |node_id| world.block_on(node, |io| claim(io, node_id));
         assert_eq!([claim(7), claim(7)], [Ok(()), Ok(())]);
-        let refused = claim(8).expect_err("another node's");
-        assert!(refused.contains("is that of node 7") && refused.contains("--node-id 7"), "{refused}");
+        let refused = claim(8).expect_err("another node's directory must be rejected");
+        assert!(refused.contains("belongs to node 7") && refused.contains("--node-id 7"), "{refused}");
 
         world.block_on(node, |io| put(io, encode(VERSION + 1, 7)));
-        let refused = claim(7).expect_err("another format");
-        assert!(refused.contains("has format 3") && refused.contains("knows 2"), "{refused}");
+        let refused = claim(7).expect_err("a newer format must be rejected");
+        assert!(refused.contains("has format 3") && refused.contains("supports up to 2"), "{refused}");
 
         world.block_on(node, |io| put(io, encode(OLDEST_VERSION, 7)));
-        assert!(claim(8).expect_err("another node's").contains("is that of node 7"));
-        assert_eq!(claim(7), Ok(()), "what an older version wrote is taken over");
+        assert!(claim(8).expect_err("another node's directory must be rejected").contains("belongs to node 7"));
+        assert_eq!(claim(7), Ok(()), "an older format must be accepted");
 
-        // What cannot be read is nobody's.
+        // A corrupt identity block can be claimed by any node.
         let mut damaged = BytesMut::from(&encode(VERSION, 7)[..]);
         damaged[12] ^= 1;
         world.block_on(node, |io| put(io, Buffer::copy_of(&damaged)));

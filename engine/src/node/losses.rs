@@ -1,7 +1,9 @@
-//! What is missing in data directories as a whole: journals, checkpoints, disks, the newest metadata.
+//! Startup checks for missing journals, checkpoints or data directories, and for an outdated metadata log.
 //!
-//! The invariant: a start goes on without any of these only if the operator accepts the loss, for it could still be restored.
-//! Nothing here writes, so that `corelog log verify` tells the same.
+//! The checks are read-only, so `corelog log verify` can report the same findings.
+//!
+//! Invariant: startup proceeds without any of these only if the operator accepts the loss, because the data might still
+//! be restorable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,23 +18,24 @@ use crate::log::recovery::{Recovered, RecoveredLog};
 use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
 
-/// See the module.
+/// The result of the startup checks for missing data.
 pub(super) struct Losses {
-    /// Whether a journal may be missing.
+    /// True if a journal may be missing.
     pub lacks_journals: bool,
-    /// What a start says that does not accept them.
+    /// The error with which startup fails unless `--accept-loss` is given.
     pub refusal: Result<(), StartError>,
 }
 
 impl Losses {
-    /// Of the node whose metadata log is in `data_dir`.
+    /// Runs the checks for the node whose metadata log is in `data_dir`.
     pub(super) fn of(data_dir: &Path, node_id: i32, directories: &Directories, survey: &Survey<'_>) -> Losses {
         let (recovered, image) = (survey.recovered, survey.image);
-        // As many as the broker had cores when it registered last. An older build did not count them, and may have removed some
-        // since they were counted.
+        // Expect one journal per shard of the broker's last registration. Older builds did not maintain the count in
+        // `meta.properties`, and may have removed journals since it was written.
         let is_alone = image.voters.is_empty();
         let registered = image.brokers.get(&node_id).map_or(0, |broker| broker.shards as usize);
-        // A node of a cluster has just registered. The topics may be older than its first start.
+        // In a cluster, the registration may already be that of this startup, and topics may predate the node's first
+        // startup.
         let registered = if is_alone { registered } else { directories.journals };
         let is_there =
             |number| recovered.journals.iter().any(|journal| journal.number == number && journal.has_checkpoint);
@@ -48,10 +51,10 @@ impl Losses {
     }
 }
 
-/// What a start would say of data directories in which it finds that, a sentence for each thing that is not as it was written.
+/// Runs the startup checks without modifying anything, and returns one message per problem found.
 ///
 /// # Errors
-/// If they cannot be looked through.
+/// If the data directories cannot be listed.
 pub(crate) async fn foresee(
     io: &Io,
     data_dirs: &[PathBuf],
@@ -59,7 +62,7 @@ pub(crate) async fn foresee(
     image: &MetadataImage,
 ) -> io::Result<Vec<String>> {
     let (mut found, mut node_id) = (Vec::new(), None);
-    let damaged = |path: PathBuf| format!("{} is damaged or missing; the next start writes it anew", path.display());
+    let damaged = |path: PathBuf| format!("{} is corrupt or missing; the next startup will rewrite it", path.display());
     for data_dir in data_dirs {
         match identity::node_of(io, data_dir).await {
             Some(said) => node_id = Some(said),
@@ -75,31 +78,33 @@ pub(crate) async fn foresee(
         Losses::of(find_metadata(io, data_dirs).await?, node_id, &directories, &survey).refusal
     };
     let refusal = refusal.await.err();
-    found.extend(refusal.map(|refusal| format!("a start is refused: {refusal}")));
+    found.extend(refusal.map(|refusal| format!("startup would fail: {refusal}")));
     Ok(found)
 }
 
-/// Topics without any checkpoint: their newest records were in the journals.
+/// Fails if topics exist but no journal has a checkpoint, because the topics' latest records were in the journals.
 fn refuse_lost_journals(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.lacks_checkpoints() && has_had_topics {
-        let what = "holds no checkpoint, but there are topics; restore its newest state, or the whole data directory as it \
-                    was at one moment. With --accept-loss those begin anew that have no files yet";
+        let what = "holds no checkpoint although topics exist; restore its latest state, or restore the whole data \
+             directory to one point in time. With --accept-loss, partitions that have no segment files yet are \
+             recreated empty";
         return Err(StartError(format!("{} {what}", root.display())));
     }
     Ok(())
 }
 
-/// One journal is not there, with all that was in no segment yet; or its checkpoint, which says what is in segments.
+/// Fails if a journal (which holds the undrained records) or its checkpoint (which lists the segments) is missing.
 fn refuse_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(
-        "@journal/{number} is missing, or its checkpoint is, and with it what is known of some partitions; restore it, or the whole \
-         data directory as it was at one moment, or start with --accept-loss if their records may be lost"
+        "@journal/{number} is missing or has no checkpoint, so the state of some partitions is unknown; \
+         restore it, restore the whole data directory to one point in time, or start with --accept-loss if \
+         losing their records is acceptable"
     )))
 }
 
-/// Records of topics that the metadata log has never heard of: it is an older copy. To start with it would give up what the
-/// journals hold of them.
+/// Fails if the journals have records of topics unknown to the metadata log, which must then be an older copy. Starting
+/// would discard those records.
 fn refuse_older_metadata(data_dir: &Path, recovered: &Recovered, image: &MetadataImage) -> Result<(), StartError> {
     let is_unknown = |(id, log): &(&PartitionId, &RecoveredLog)| {
         let holds_records = !log.pieces.is_empty() || !log.record.segments.is_empty();
@@ -110,23 +115,24 @@ fn refuse_older_metadata(data_dir: &Path, recovered: &Recovered, image: &Metadat
         return Ok(());
     }
     Err(StartError(format!(
-        "{} is an older copy: the journals hold records of {unknown} partitions that it does not know; restore the newest \
-         one, or start with --accept-loss if these records may be lost",
+        "{} is an older copy: the journals hold records of {unknown} partitions that it does not list; \
+         restore the latest metadata log, or start with --accept-loss if losing these records is acceptable",
         data_dir.join(METADATA_DIRECTORY).display()
     )))
 }
 
-/// A data directory that is not given, or in whose place is another disk, while partitions or journals are nowhere else.
+/// Fails if a previously used data directory was omitted or replaced by another disk, and partitions or journals are
+/// missing as a result.
 fn refuse_missing_directory(missing: &[String], lost: usize, lacks_journals: bool) -> Result<(), StartError> {
     let Some(first) = missing.first() else { return Ok(()) };
     if lost == 0 && !lacks_journals {
-        tracing::info!(missing = missing.join(", "), "data directories are no longer used, and nothing is missing");
+        tracing::info!(missing = missing.join(", "), "previously used data directories are no longer configured; no data is missing");
         return Ok(());
     }
     let what =
-        if lost > 0 { format!("the files of {lost} partitions or more are") } else { "a journal may be".to_owned() };
+        if lost > 0 { format!("the files of at least {lost} partitions are") } else { "a journal may be".to_owned() };
     Err(StartError(format!(
-        "the data directory {first} is not given, or there is another disk in its place, and {what} nowhere else; give it \
-         with a --data-dir of its own, or start with --accept-loss if what it held is lost"
+        "the data directory {first} is no longer configured or its disk was replaced, and {what} missing; \
+         add it with --data-dir, or start with --accept-loss if its contents are lost"
     )))
 }

@@ -1,9 +1,12 @@
-//! `meta.properties`, as Kafka has it in each data directory: whose it is. Beside Kafka's keys it names all data directories of
-//! its broker, so that a start notices one that is not given, or in whose place there is another disk; how many journals
-//! there are; and which starts it has been part of. One that has missed a start, for it was away or is put back from a copy, is older
-//! than the others: what it says of a partition must not be taken for news.
+//! The `meta.properties` file in each data directory, which, as in Kafka, identifies its cluster and node.
 //!
-//! No record depends on it: where it cannot be read or written the start goes on without, and says so.
+//! In addition to Kafka's keys it records:
+//! - all of the broker's data directories, so that startup notices one that was omitted or replaced by another disk;
+//! - the number of journals;
+//! - the last startup that included this directory. A directory that missed a startup, because it was absent or
+//!   restored from a copy, is stale, and its partition data must not be treated as current.
+//!
+//! No record depends on this file. If it cannot be read or written, startup logs a warning and continues.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,34 +20,36 @@ use crate::io::{Io, OpenMode};
 use crate::protocol::Uuid;
 
 const NAME: &str = "meta.properties";
-/// Begins the key of each data directory; its id follows, and its path is the value.
+/// Key prefix for each of the broker's data directories. The directory id completes the key, and the value is the path.
 const DIRECTORY: &str = "corelog.directory.";
-/// The key of the number of journals.
+/// Key for the number of journals.
 const JOURNALS: &str = "corelog.journals";
-/// That of the last start that it was part of: starts of a broker with several data directories are counted.
+/// Key for the number of the last startup that included this directory. Startups are counted once a broker has several
+/// data directories.
 const STARTS: &str = "corelog.starts";
-/// That of the last start of which every directory had noted that it was part.
+/// Key for the number of the last startup that was recorded in every data directory.
 const WHOLE_STARTS: &str = "corelog.starts.whole";
-/// That of whether a start with several directories has begun and has not taken over all journals yet.
+/// Key that is present while a startup with several directories has not yet recovered all journals.
 const IS_STARTING: &str = "corelog.starting";
-/// Begins the last line, the CRC-32C of all before it: what says another cluster's name must not be a flipped bit.
+/// Prefix of the last line, which holds the CRC-32C of the preceding text. It keeps a flipped bit from being mistaken
+/// for another cluster's id.
 const SUM: &str = "corelog.crc32c=";
 
-/// What one says.
+/// The contents of one `meta.properties` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MetaProperties {
     cluster_id: String,
     node_id: i32,
     directory_id: Uuid,
-    /// All data directories of the broker, and where they were.
+    /// The paths of all of the broker's data directories, by directory id.
     directories: BTreeMap<Uuid, String>,
-    /// The journals from the first one to that number are there, whatever start is cut off.
+    /// Journals `0..journals` are guaranteed to exist, even after an interrupted startup.
     journals: usize,
-    /// See [`STARTS`].
+    /// Number of the last startup that included this directory; see [`STARTS`].
     starts: u64,
-    /// See [`WHOLE_STARTS`].
+    /// Number of the last startup recorded in every directory; see [`COMPLETE_STARTS`].
     whole_starts: u64,
-    /// See [`IS_STARTING`].
+    /// True while a startup is in progress; see [`IS_STARTING`].
     is_starting: bool,
 }
 
@@ -92,23 +97,23 @@ impl MetaProperties {
     }
 }
 
-/// The data directories of a broker by their ids.
+/// The stored and the intended `meta.properties` of all of a broker's data directories.
 pub(super) struct Directories {
     said: Vec<Option<MetaProperties>>,
     wanted: Vec<MetaProperties>,
-    /// Where directories were that are not among these.
+    /// Paths of previously used directories that are not among the configured ones.
     pub missing: Vec<String>,
-    /// Those that are older than the others.
+    /// Configured directories that missed a startup which the others recorded.
     pub older: Vec<PathBuf>,
-    /// So many journals there must be, from the first one on.
+    /// The number of journals that must exist, numbered from 0.
     pub journals: usize,
 }
 
 impl Directories {
-    /// Looks whose `data_dirs` are.
+    /// Reads and cross-checks the `meta.properties` of all `data_dirs`.
     ///
     /// # Errors
-    /// If one is another cluster's or node's, or a copy of another one.
+    /// If a directory belongs to another cluster or node, or is a copy of another configured directory.
     pub(super) async fn look(
         io: &Io,
         data_dirs: &[PathBuf],
@@ -126,7 +131,8 @@ impl Directories {
                 if let Some(at) = said.iter().position(same) {
                     let (one, other) = (data_dirs[at].display(), dir.display());
                     return Err(StartError(format!(
-                        "the data directories {one} and {other} are copies of one; leave out the older one"
+                        "the data directories {one} and {other} are copies of the same directory; remove the \
+                         older one from --data-dir"
                     )));
                 }
             }
@@ -135,7 +141,8 @@ impl Directories {
         let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
         let ids: Vec<Uuid> =
             said.iter().map(|said| said.as_ref().map_or_else(new_id, |said| said.directory_id)).collect();
-        // One that was away may know of fewer; of those of the last start some may not have noted yet that there are fewer.
+        // Use the journal count of the latest startup, since a stale directory's is outdated. On a tie take the lowest,
+        // because a reduction may not have reached every directory.
         let newest = said.iter().flatten().max_by_key(|said| (said.starts, Reverse(said.journals)));
         let journals = newest.map_or(0, |said| said.journals);
         let known = said.iter().flatten().flat_map(|said| &said.directories);
@@ -145,7 +152,7 @@ impl Directories {
         let directories: BTreeMap<Uuid, String> = ids.iter().copied().zip(paths).collect();
         let whole_starts = said.iter().flatten().map(|said| said.whole_starts).max().unwrap_or(0);
         let starts = said.iter().flatten().map(|said| said.starts).max().unwrap_or(0);
-        // A single one has nobody to be older than, unless there were others.
+        // A broker that has only ever had one directory does not need to count startups.
         let starts = if data_dirs.len() > 1 || starts > 0 { starts + 1 } else { 0 };
         let is_older = |(_, said): &(&PathBuf, &Option<MetaProperties>)| {
             said.as_ref().is_some_and(|said| said.starts < whole_starts)
@@ -164,20 +171,20 @@ impl Directories {
         Ok(Directories { wanted: wanted.collect(), said, missing, older, journals })
     }
 
-    /// Whether one is left out after a start that was cut off: any journal may be the only one that knows a log then. One that is
-    /// given may be missing by its id alone, for that start may not have come to write it.
+    /// Returns true if a directory was omitted after an interrupted startup, when any journal may hold the only record
+    /// of a log. Directories also match by path, because that startup may not have written their ids yet.
     pub(super) fn is_left_out_too_early(&self) -> bool {
         let given = &self.wanted[0].directories;
         let mut used = self.said.iter().flatten().filter(|said| said.is_starting).flat_map(|said| &said.directories);
         used.any(|(id, path)| !given.contains_key(id) && !given.values().any(|given| given == path))
     }
 
-    /// The files of those that do not say whose they are.
+    /// Returns the paths of the `meta.properties` files that are missing or unreadable.
     pub(super) fn unsaid(&self, data_dirs: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
         data_dirs.iter().zip(&self.said).filter(|(_, said)| said.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
-    /// Has each say what is true now, and that it is part of this start.
+    /// Records this startup in every directory and, if that succeeds, records it as complete.
     pub(super) async fn note_start(&mut self, io: &Io, data_dirs: &[PathBuf]) {
         if self.write(io, data_dirs).await {
             self.wanted.iter_mut().for_each(|wanted| wanted.whole_starts = wanted.starts);
@@ -185,7 +192,7 @@ impl Directories {
         }
     }
 
-    /// Has each say what is true now; whether all do.
+    /// Rewrites each `meta.properties` that is out of date. Returns true if all are now current.
     async fn write(&mut self, io: &Io, data_dirs: &[PathBuf]) -> bool {
         for ((dir, wanted), said) in data_dirs.iter().zip(&self.wanted).zip(&mut self.said) {
             if said.as_ref() == Some(wanted) {
@@ -193,13 +200,14 @@ impl Directories {
             }
             match write(io, dir, &wanted.text()).await {
                 Ok(()) => *said = Some(wanted.clone()),
-                Err(error) => tracing::warn!("{}/{NAME} cannot be written: {error}", dir.display()),
+                Err(error) => tracing::warn!("failed to write {}/{NAME}; continuing without updating it: {error}", dir.display()),
             }
         }
         self.said.iter().flatten().eq(&self.wanted)
     }
 
-    /// So many journals have taken over all that there was; whether all say so, and those beyond may go.
+    /// Records that the first `journals` journals now hold all recovered state. Returns true if every directory was
+    /// updated, so that the other journals may be deleted.
     pub(super) async fn count_journals(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
         self.wanted.iter_mut().for_each(|wanted| (wanted.journals, wanted.is_starting) = (journals, false));
         self.write(io, data_dirs).await
@@ -211,8 +219,8 @@ fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> 
         return Ok(());
     }
     Err(StartError(format!(
-        "the data directory {} is that of node {} of the cluster {}, and this is node {node_id} of {cluster_id}; leave it \
-         out, or give the others that belong to it",
+        "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster \
+         {cluster_id}; remove it from --data-dir, or pass only that node's directories",
         dir.display(),
         found.node_id,
         found.cluster_id
@@ -230,20 +238,21 @@ async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
         Ok(text) => {
             let found = MetaProperties::parse(&text);
             if found.is_none() {
-                tracing::warn!("{}/{NAME} is damaged, and is written anew", dir.display());
+                tracing::warn!("{}/{NAME} is corrupt and will be rewritten", dir.display());
             }
             found
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!("{}/{NAME} cannot be read: {error}", dir.display());
+                tracing::warn!("failed to read {}/{NAME}; continuing without it: {error}", dir.display());
             }
             None
         }
     }
 }
 
-/// A crash leaves the old one or the new one. On a full disk it is written in its place, and a crash may leave none that counts.
+/// Replaces `meta.properties` atomically. On a full disk it is overwritten in place instead, and a crash may then leave
+/// it invalid.
 async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
     let new = dir.join(format!("{NAME}.new"));
     let mut blocks = Buffer::copy_of(text.as_bytes());
@@ -258,7 +267,7 @@ async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
     };
     match written.await {
         Err(error) if DiskFault::lack(&error).is_some() => {
-            // What it has taken is somebody else's room.
+            // Free the space used by the partial temporary file.
             let _ = io.remove_file(&new).await;
             let file = io.open(&dir.join(NAME), OpenMode::ReadWrite).await?;
             file.write_at(0, blocks).await?;
@@ -267,7 +276,7 @@ async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
         }
         written => written?,
     }
-    // Also after a write in place: that file may have got its name from a write that has failed here.
+    // Needed after an in-place write too: the file may come from an earlier rename whose directory flush failed.
     io.sync_dir(dir).await
 }
 
@@ -293,17 +302,17 @@ mod tests {
             })
         };
         assert_eq!(look(&["/a", "/b"], "one"), Ok(vec![]));
-        assert_eq!(look(&["/b", "/a"], "one"), Ok(vec![]), "their order says nothing");
+        assert_eq!(look(&["/b", "/a"], "one"), Ok(vec![]), "the order of directories must not matter");
         assert_eq!(look(&["/a", "/c"], "one"), Ok(vec!["/b".to_owned()]));
-        assert_eq!(look(&["/a", "/c"], "one"), Ok(vec![]), "it was told once, and is not theirs any more");
-        let foreign = look(&["/a"], "two").expect_err("another cluster's");
-        assert!(foreign.contains("/a is that of node 7 of the cluster one"), "{foreign}");
+        assert_eq!(look(&["/a", "/c"], "one"), Ok(vec![]), "a missing directory must be reported only once");
+        let foreign = look(&["/a"], "two").expect_err("another cluster's directory must be rejected");
+        assert!(foreign.contains("/a belongs to node 7 of cluster one"), "{foreign}");
         world.block_on(node, |io| async move {
-            let text = read(&io, Path::new("/a")).await.expect("it was written").text();
-            write(&io, Path::new("/b"), &text).await.expect("no faults");
+            let text = read(&io, Path::new("/a")).await.expect("meta.properties was just written").text();
+            write(&io, Path::new("/b"), &text).await.expect("no disk faults are injected");
         });
-        let copied = look(&["/a", "/b"], "one").expect_err("a copy");
-        assert!(copied.contains("/a and /b are copies of one"), "{copied}");
+        let copied = look(&["/a", "/b"], "one").expect_err("a copied directory must be rejected");
+        assert!(copied.contains("/a and /b are copies of the same directory"), "{copied}");
     }
 
     #[test]
@@ -311,7 +320,7 @@ mod tests {
         let count = |world: &World, node, journals| {
             world.block_on(node, move |io| async move {
                 let dirs = [PathBuf::from("/")];
-                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("it is its own");
+                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("the directory belongs to this node");
                 (found.journals, found.count_journals(&io, &dirs, journals).await)
             })
         };
@@ -338,7 +347,7 @@ mod tests {
                 for dir in &dirs {
                     let _ = io.create_dir(dir).await;
                 }
-                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("all are its own");
+                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("all directories belong to this node");
                 match noted {
                     2 => found.note_start(&io, &dirs).await,
                     noted => drop(found.write(&io, &dirs[..noted]).await),
@@ -349,12 +358,12 @@ mod tests {
         let none: Vec<PathBuf> = Vec::new();
         assert_eq!(start(&["/a", "/b"], 2), none);
         assert_eq!(start(&["/a", "/b"], 1), none);
-        assert_eq!(start(&["/a", "/b"], 2), none, "the start before was cut off");
+        assert_eq!(start(&["/a", "/b"], 2), none, "an interrupted startup must not make a directory stale");
         assert_eq!(start(&["/a", "/c"], 2), none);
-        assert_eq!(start(&["/b", "/a"], 0), [PathBuf::from("/b")], "it was away");
-        assert_eq!(start(&["/b"], 0), none, "by itself nothing is older");
+        assert_eq!(start(&["/b", "/a"], 0), [PathBuf::from("/b")], "/b missed a startup and must be stale");
+        assert_eq!(start(&["/b"], 0), none, "a single directory cannot be stale");
         assert_eq!(start(&["/c", "/a"], 2), none);
         assert_eq!(start(&["/a"], 2), none);
-        assert_eq!(start(&["/a", "/c"], 0), [PathBuf::from("/c")], "the other one went on alone");
+        assert_eq!(start(&["/a", "/c"], 0), [PathBuf::from("/c")], "/c must be stale after a startup with only /a");
     }
 }

@@ -1,4 +1,4 @@
-//! The metadata core when the broker runs: requests to the controller, and images for all cores.
+//! The metadata core after startup: serves controller requests and publishes metadata images to all cores.
 
 use crate::metadata::NewImage;
 use crate::quorum::Quorum;
@@ -8,7 +8,8 @@ use crate::shard::storage::housekeeping::LOOK_INTERVAL;
 use super::core::{Core, Message};
 
 impl Core {
-    /// Serves the controller's requests in their order, for ever. Those that have come meanwhile share a commit and an image.
+    /// Serves controller requests in order, in single-node mode, until the metadata log fails. Requests that are queued
+    /// together share one commit and one image.
     pub(super) async fn serve_controller(&self, mut quorum: Quorum) {
         loop {
             let queued = async {
@@ -23,27 +24,27 @@ impl Core {
                 if quorum.is_there() {
                     continue;
                 }
-                self.0.failure.set("files of the metadata log were removed under this broker".to_owned());
+                self.0.failure.set("metadata log files were deleted while the broker was running".to_owned());
                 return;
             };
             let (askers, requests): (Vec<_>, Vec<_>) =
                 queued.into_iter().map(|(from, token, request)| ((from, token), request)).unzip();
             let (replies, image) = quorum.handle_all(requests).await;
             if quorum.has_failed() {
-                self.0.failure.set("a write of the metadata log failed".to_owned());
+                self.0.failure.set("a write to the metadata log failed".to_owned());
                 return;
             }
             if let Some(image) = image {
                 self.publish(image).await;
             }
-            assert_eq!(askers.len(), replies.len(), "each request has its reply");
+            assert_eq!(askers.len(), replies.len(), "the controller must return one reply per request");
             for ((from, token), reply) in askers.into_iter().zip(replies) {
                 self.send(from, Message::ControlReply(token, reply));
             }
         }
     }
 
-    /// Puts the image in force on every core, and then shows it to clients.
+    /// Applies a metadata image on every shard, and only then makes it visible to clients.
     pub(super) async fn publish(&self, (image, delta): NewImage) {
         let (old, new) = (self.image().offset, image.offset);
         assert!(new >= old, "the published metadata offset decreased from {old} to {new}");

@@ -1,10 +1,14 @@
-//! A broker's cores together: start, messages between them, stop.
+//! A node: startup, shutdown and messaging of all the cores of one process.
 //!
-//! Cores 0 to n−1 are shards, core n keeps the metadata. How a start goes: `data_dir.rs` claims the data directory; the
-//! metadata core (`start.rs`) reads the metadata log and has the shards read the journals; each shard (`takeover.rs`) takes
-//! over its logs durably; then the old files are given up, and the metadata core serves the controller (`metadata_core.rs`).
-//! In a cluster it has the metadata from the quorum instead, once it is registered there (`cluster.rs`).
-//! From then on the cores talk as `core.rs` has it.
+//! Cores 0 to n−1 are shards, and core n is the metadata core. Startup proceeds as follows:
+//!
+//! 1. The data directories are locked.
+//! 2. The metadata core reads the metadata log and has the shards read the journals. In a cluster, it registers with
+//!    the controller quorum and gets the metadata from there.
+//! 3. Each shard recovers its logs and makes the result durable.
+//! 4. The old journal files are released, and the metadata core begins serving controller requests.
+//!
+//! After that, cores communicate through `Core` and its mailbox.
 
 mod age;
 mod cluster;
@@ -41,81 +45,86 @@ use crate::log::journal::DiskFailure;
 use crate::log::journal::reserve::bytes_of_start;
 use crate::metadata::Settings;
 
-/// How a broker is laid out. The same on all of its cores.
+/// A node's static configuration, shared by all of its cores.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Where everything is, at least one: partitions and journals are spread over them. One has the metadata log.
+    /// The data directories, at least one. Partitions and journals are spread over them, and one holds the metadata
+    /// log.
     pub data_dirs: Vec<PathBuf>,
-    /// So many of them, the last ones, are to be emptied: what is there moves to the others, and nothing new comes.
+    /// Number of trailing entries of `data_dirs` that are being evacuated: their contents move to the other directories
+    /// and nothing new is placed there.
     pub retired_dirs: usize,
     /// The broker's id.
     pub node_id: i32,
-    /// Cores that own partitions; one more keeps the metadata. A node without any is a controller and no broker.
+    /// Number of cores that own partitions. One additional core handles metadata. Zero means a controller-only node.
     pub shards: usize,
-    /// The bound of all journals together, in bytes, but for files made for single large batches.
+    /// Size limit of all journals together, in bytes. Dedicated files for oversized batches do not count.
     pub journal_bytes: u64,
-    /// Memory for the whole process, in bytes.
+    /// Memory budget of the whole process, in bytes.
     pub memory_bytes: u64,
     /// The broker's static settings.
     pub settings: Arc<Settings>,
-    /// Whether the operator accepts what damage has destroyed: suspended partitions take produce again.
+    /// True if the operator accepts data lost to corruption, so that suspended partitions accept produce requests
+    /// again.
     pub accept_loss: bool,
-    /// Batches of at least so many bytes are written straight to their segment, and the journal names their place;
-    /// `None` for never.
+    /// Batches of at least this many bytes are written directly to their segment, and the journal records only their
+    /// location. `None` disables the bypass.
     pub past_journal_bytes: Option<usize>,
-    /// Growth of a coordinator's log, or of the quorum's, after which its state is written anew, in bytes; none for the usual one.
+    /// A coordinator or the quorum writes a new snapshot after its log has grown by this many bytes. `None` selects the
+    /// default.
     pub snapshot_after_bytes: Option<u64>,
-    /// File descriptors that the process may have; `None` for as many as it likes. See
+    /// The process's file descriptor limit, or `None` if unlimited. See
     /// [`log_descriptors`](crate::limits::log_descriptors).
     pub descriptors: Option<usize>,
-    /// How much of the disk may be taken; `None` for all of it.
+    /// Limit on disk usage, or `None` for no limit.
     pub max_disk: Option<MaxDisk>,
-    /// `None` for a broker that is alone.
+    /// Cluster settings. `None` in single-node mode.
     pub cluster: Option<ClusterConfig>,
 }
 
 impl NodeConfig {
-    /// Whether it holds partitions.
+    /// Returns true if this node hosts partitions, false if it is only a controller.
     pub fn is_broker(&self) -> bool {
         self.shards > 0
     }
 
-    /// So many cores, the first ones, serve connections: the shards, or without any the metadata core.
+    /// Returns how many cores, starting at core 0, serve client connections: all shards, or the metadata core on a
+    /// controller-only node.
     pub fn serving_cores(&self) -> usize {
         self.shards.max(1)
     }
 
-    /// The memory of each of these, in bytes.
+    /// Returns the memory budget of each core that serves connections, in bytes.
     pub fn core_memory_bytes(&self) -> u64 {
         self.memory_bytes / self.serving_cores() as u64
     }
 
-    /// How much of the cluster it has memory for.
+    /// Returns the limits on partition count and config size that this node's memory allows.
     pub(super) fn bounds(&self) -> Bounds {
         let (of_core, cores) = (self.core_memory_bytes(), self.serving_cores());
         Bounds { partitions: most_partitions(of_core, cores), setting_bytes: most_setting_bytes(of_core, cores) }
     }
 
-    /// What the files of all journals take.
+    /// Returns the total size of the journal files of all shards, in bytes.
     pub(super) fn all_journal_bytes(&self) -> u64 {
         self.journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
     }
 
-    /// What the next start takes of the disk for each core, in bytes.
+    /// Returns the disk space that each core needs for the next startup, in bytes.
     pub(super) fn bytes_of_start(&self) -> u64 {
         let most_undrained = self.core_memory_bytes() / 4;
         bytes_of_start(most_undrained, self.journal_file_bytes())
     }
 
-    /// The number of the data directory that a shard's journal is in: they are dealt out in turn.
+    /// Returns the index of the data directory for a shard's journal. Journals are assigned round-robin.
     pub(super) fn journal_data_dir(&self, shard: usize) -> usize {
         shard % self.lasting_dirs()
     }
 
-    /// So many data directories, the first ones, are not to be emptied.
+    /// Returns the number of leading data directories that are not being evacuated.
     pub(super) fn lasting_dirs(&self) -> usize {
         let lasting = self.data_dirs.len().checked_sub(self.retired_dirs).filter(|lasting| *lasting > 0);
-        lasting.expect("something has to be somewhere")
+        lasting.expect("at least one data directory must not be retired")
     }
 
     pub(super) fn own_journal_dir(&self, shard: usize) -> PathBuf {
@@ -128,7 +137,7 @@ impl NodeConfig {
     }
 }
 
-/// Why a broker does not start: a sentence with the remedy.
+/// A startup failure, as a message for the operator that includes the remedy.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct StartError(pub String);
@@ -143,12 +152,12 @@ impl StartError {
     }
 }
 
-/// The mailboxes of a broker, one for each core.
+/// Creates a node's mailboxes, one per core.
 pub fn node_mailboxes(config: &NodeConfig) -> Vec<Mailbox<Message>> {
     mailboxes(config.shards + 1)
 }
 
-/// Starts this core's part of a broker; returns on every core when the broker is ready on all of them.
+/// Starts this core's part of the node. Must be called on every core, and returns once all of them are ready.
 pub fn start(
     io: Io,
     mailbox: Mailbox<Message>,

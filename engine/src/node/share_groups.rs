@@ -1,8 +1,8 @@
-//! Share groups across their three coordinators (KIP-932): a group's own, those of its partitions' states, and the leaders
-//! that hand the records out.
+//! Share group operations (KIP-932) that span the group coordinator, the share coordinators and the partition leaders.
 //!
-//! A share partition is begun in three steps: the group's coordinator names it, the share coordinators make its state, and
-//! the group's coordinator learns that they have. Whatever step a crash comes after, the next heartbeat goes on from there.
+//! A share partition is initialized in three steps: the group coordinator records the intent, the share coordinator
+//! creates the state, and the group coordinator records the result. After a crash at any step, the next heartbeat
+//! resumes the process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::shard::message::{PartitionId, Request, SharesOf};
 
-/// Whether there are share groups.
+/// Returns true if the `share.version` feature enables share groups.
 pub fn are_enabled(core: &Core) -> bool {
     features::level(&core.image(), SHARE_VERSION) > 0
 }
 
-/// Asks the group's coordinator about a share group. The inner error is for the client.
+/// Sends a share group request to the group coordinator. The inner error is the code to return to the client.
 pub async fn ask(
     core: &Core,
     group: &str,
@@ -38,22 +38,22 @@ pub async fn ask(
         {
             Reply::Group(GroupReply::Share(reply)) => Ok(reply),
             Reply::Refused(error) => Err(error),
-            other => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+            other => unreachable!("unexpected reply to a share group request: {other:?}"),
         },
     )
 }
 
-/// Tells the share coordinators of a group's new partitions, and the group's coordinator that they know.
+/// Creates the state of a group's new share partitions, then reports the results to the group coordinator.
 pub async fn initialize(core: &Core, group: &str, initialization: &Initialization) -> Result<(), Stopping> {
     let outcomes = begin(core, group, initialization).await?;
     let failed = outcomes.iter().find_map(|((topic, partition), outcome)| Some((topic, partition, outcome.err()?)));
     if let Some((topic, partition, (error, why))) = failed {
-        tracing::warn!(group, %topic, partition, error = error.name(), "a share partition is not begun: {why}");
+        tracing::warn!(group, %topic, partition, error = error.name(), "failed to initialize a share partition; will retry: {why}");
     }
     finish_initialization(core, group, &outcomes).await
 }
 
-/// Tells the group's coordinator what became of an initialization: what has failed is begun anew.
+/// Reports initialization results to the group coordinator, which retries the failed partitions.
 pub async fn finish_initialization(
     core: &Core,
     group: &str,
@@ -69,13 +69,13 @@ pub async fn finish_initialization(
         }
         let request = ShareGroupRequest::Initialized { group: group.to_owned(), partitions, succeeded };
         if let Err(error) = ask(core, group, request).await? {
-            tracing::warn!(group, error = error.name(), "that share partitions are begun is not recorded");
+            tracing::warn!(group, error = error.name(), "failed to record share partition initialization in the group coordinator");
         }
     }
     Ok(())
 }
 
-/// The leaders of share partitions, whose recorded state has been changed, load it anew.
+/// Makes the leaders of these share partitions reload them, after their persisted state was changed.
 pub async fn load_anew(core: &Core, group: &str, partitions: impl Iterator<Item = (Uuid, i32)>) {
     let tell = |(topic_id, partition)| {
         let id = PartitionId { topic_id, partition };
@@ -84,14 +84,14 @@ pub async fn load_anew(core: &Core, group: &str, partitions: impl Iterator<Item 
     let partitions: Vec<_> = partitions.collect();
     for some in partitions.chunks(SHARE_STATES_AT_ONCE) {
         for told in some.iter().copied().map(tell).collect::<Vec<_>>() {
-            // One that is not reached learns it when its next write is fenced.
+            // An unreachable leader finds out when its next write is fenced.
             told.await;
         }
     }
 }
 
-/// Asks the share coordinators about share partitions, many at once; gives one answer for each, in their order.
-/// If `patient`, they may be on other brokers, and one that is not ready is asked again.
+/// Sends `action(i)` to the share coordinator of each `keys[i]`, many concurrently, and returns the results in order.
+/// With `forward_and_retry`, the coordinators may be on other brokers and retriable errors are retried until a timeout.
 pub async fn ask_states(
     core: &Core,
     keys: &[SharePartitionKey],
@@ -115,7 +115,7 @@ pub async fn ask_states(
         for places in places.chunks(SHARE_STATES_AT_ONCE) {
             let mut asked = Vec::with_capacity(places.len());
             for place in places {
-                // The name of the group is gone through for each.
+                // The group id is hashed for every key, so charge for its length.
                 pace.spend(1 + keys[*place].group.len() / BYTES_PER_COST).await;
                 asked.push(ask(*place));
             }
@@ -124,7 +124,7 @@ pub async fn ask_states(
                     Ok(asked) => match asked.await {
                         Reply::Share(reply) => Ok(reply),
                         Reply::Refused(error) => Err(error),
-                        other => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+                        other => unreachable!("unexpected reply to a share state request: {other:?}"),
                     },
                     Err(error) => Err(error),
                 };
@@ -133,24 +133,24 @@ pub async fn ask_states(
             }
         }
         if answers.iter().all(Option::is_some) {
-            return Ok(answers.into_iter().map(|answer| answer.expect("all are there")).collect());
+            return Ok(answers.into_iter().map(|answer| answer.expect("every key was just checked to have a result")).collect());
         }
         core.io().sleep(SHARE_COORDINATOR_RETRY).await;
     }
 }
 
-/// What became of a share partition's change: Kafka's error and sentence.
+/// The result of changing a share partition's state. A failure carries the Kafka error code and message.
 pub type Outcome = Result<(), (ErrorCode, &'static str)>;
 
 fn done(answer: Result<ShareReply, ErrorCode>) -> Outcome {
     match answer {
         Ok(ShareReply::Done(result)) => result.map_err(|ShareRefusal(error, why)| (error, why)),
-        Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+        Ok(other) => unreachable!("unexpected reply to a share state change: {other:?}"),
         Err(error) => Err((error, "The share coordinator is not available.")),
     }
 }
 
-/// Tells the share coordinators of new share partitions.
+/// Creates the state of new share partitions on their share coordinators, and returns the result for each.
 pub async fn begin(
     core: &Core,
     group: &str,
@@ -173,7 +173,8 @@ pub async fn begin(
     Ok(flat.iter().map(|(topic, partition, _)| (*topic, *partition)).zip(answers.into_iter().map(done)).collect())
 }
 
-/// Lets the share coordinators forget share partitions; gives, for each topic, the first that went wrong.
+/// Deletes the state of share partitions from their share coordinators. Returns, per topic, the first error if there
+/// was one.
 pub async fn forget(core: &Core, group: &str, forgotten: &Forgotten) -> Result<BTreeMap<Uuid, Outcome>, Stopping> {
     let (group, Forgotten { epoch, partitions }) = (Arc::<str>::from(group), forgotten);
     let flat = partitions.iter().flat_map(|(topic, partitions)| partitions.iter().map(|index| (*topic, *index)));

@@ -1,8 +1,7 @@
-//! A start, as the metadata core leads it.
+//! Node startup, as driven by the metadata core.
 //!
-//! The shards read every checkpoint and every journal, whatever cores there were, each its own part of them at the same
-//! time as the others. This core reads the metadata log, puts together what the journals say of each partition, and hands
-//! each shard its logs.
+//! The shards read all checkpoints and journals in parallel, even if the core count has changed. The metadata core
+//! reads the metadata log, merges what the journals contain for each partition, and hands each shard its logs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,14 +28,14 @@ use crate::log::journal::reserve::Reserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::metadata::MetadataImage;
 
-/// Where a broker has its metadata from.
+/// The source of a node's metadata: its own single-node controller, or the controller quorum.
 enum Source {
     Alone(Box<Quorum>),
-    /// With the data directory of its metadata log.
+    /// The quorum member, this node's identity, and the data directory that holds the metadata log.
     Cluster(Rc<Member>, Sender, PathBuf),
 }
 
-/// The metadata core's side of the start.
+/// The metadata core's side of startup.
 impl Core {
     pub(super) async fn start_metadata(&self) -> Result<(), StartError> {
         let result = if self.config().is_broker() { self.start_all().await } else { self.start_controller().await };
@@ -76,10 +75,10 @@ impl Core {
         });
     }
 
-    /// Of a node that is no broker. Journals and logs that it may have had as one are left alone.
+    /// Starts a controller-only node. Any journals and logs from an earlier broker role are left untouched.
     async fn start_controller(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
         self.hold_for_ever(self.claim_data_dirs().await?);
-        let cluster = self.config().cluster.as_ref().expect("a controller has a cluster");
+        let cluster = self.config().cluster.as_ref().expect("a controller-only node must have a cluster config");
         let data_dir = find_metadata(self.io(), &self.config().data_dirs).await?;
         let (member, sender) = self.join(cluster, data_dir).await?;
         self.unless_expelled(member.caught_up()).await?;
@@ -115,13 +114,14 @@ impl Core {
             partitions = recovered.logs.len(),
             corrupt_groups = recovered.corrupt_groups,
             millis = io.now().since(started).as_millis() as u64,
-            "journals are read"
+            "finished reading journals"
         );
-        let cannot_look = "the data directories cannot be looked through";
+        let cannot_look = "failed to scan the data directories";
         let image = match &source {
             Source::Alone(quorum) => quorum.image(),
             Source::Cluster(member, ..) => {
-                // A start that is refused must not have cost a seat.
+                // Check before registering, so that a failed startup does not cost this broker its ISR or ELR
+                // membership.
                 let image = self.unless_expelled(member.caught_up()).await?;
                 let survey =
                     Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
@@ -164,7 +164,7 @@ impl Core {
         Ok(Source::Alone(Box::new(quorum)))
     }
 
-    /// Has the journals read, each by the core of its number, if there still is one.
+    /// Has the shards read all journals (journal `n` on shard `n % shards`), and merges the results.
     async fn recover(&self) -> Result<Recovered, StartError> {
         let mut parts = vec![Vec::new(); self.shards()];
         for (at, data_dir) in self.0.config.data_dirs.iter().enumerate() {
@@ -181,13 +181,14 @@ impl Core {
             match self.next_of_start(&mut early).await {
                 Message::JournalsRead(Ok(read)) => readings.extend(read),
                 Message::JournalsRead(Err(error)) => result = result.and(Err(error)),
-                _ => unreachable!("a shard says first what it has read"),
+                _ => unreachable!("expected JournalsRead from a shard during startup"),
             }
         }
         result.map(|()| recovery::combine(readings))
     }
 
-    /// Gives each shard its logs, and waits until all have taken them over; then old files are given up.
+    /// Sends each shard its recovered logs, waits until all have made them durable, and then releases the old journal
+    /// files.
     async fn hand_out(
         &self,
         recovered: Recovered,
@@ -198,14 +199,15 @@ impl Core {
     ) -> Result<(), StartError> {
         let shards = self.shards();
         let Recovered { logs, mut journals, is_unproved, clock_s, .. } = recovered;
-        // Before any core writes: one may have kept less than another, or takes over what others had.
+        // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
+        // their logs.
         for journal in &journals {
             let reserve = Reserve::as_kept(&self.0.io, &journal.dir, self.0.config.bytes_of_start()).await;
             if let Err(error) = reserve.give_up_if_needed(shards).await {
-                tracing::warn!("{}: what was kept for a start stays: {error}", journal.dir.display());
+                tracing::warn!("{}: failed to release the disk space reserved for startup: {error}", journal.dir.display());
             }
         }
-        // One in another data directory than it belongs to is taken over, as that of a core that is gone.
+        // A journal that is not in its shard's data directory is adopted and then deleted, like that of a removed core.
         let mut journal_of = |shard| {
             let dir = self.0.config.own_journal_dir(shard);
             let at = journals.iter().position(|journal| journal.dir == dir);
@@ -233,13 +235,13 @@ impl Core {
         let mut result = Ok(());
         for _ in 0..shards {
             let Message::Adopted(adopted) = self.next_of_start(&mut early).await else {
-                unreachable!("a shard says first that it has adopted")
+                unreachable!("expected Adopted from a shard during startup")
             };
             result = result.and(adopted);
         }
         result.clone()?;
         if !directories.count_journals(&self.0.io, &self.0.config.data_dirs, shards).await {
-            // The next start would look for them.
+            // The journal count could not be updated, so keep the old journals: the next startup will expect them.
             journals.clear();
         }
         for shard in 0..shards {
@@ -247,16 +249,16 @@ impl Core {
         }
         for _ in 0..shards {
             let Message::Released(released) = self.next_of_start(&mut early).await else {
-                unreachable!("a shard says that it has released")
+                unreachable!("expected Released from a shard during startup")
             };
             result = result.and(released);
         }
         result?;
         for journal in journals {
             if let Err(error) = self.remove_journal(&journal).await {
-                // All that it says is of an older ownership than what has been taken over.
+                // Harmless: all its entries have an older owner epoch than the adopted logs.
                 tracing::warn!(
-                    "{} could not be removed ({error}): the next start tries it again",
+                    "failed to delete {} ({error}); will retry at the next startup",
                     journal.dir.display()
                 );
             }
@@ -265,14 +267,14 @@ impl Core {
         Ok(())
     }
 
-    /// Removes a journal that has no core any more: all of it at once by its name, for a part of its files would
-    /// look like damage to the next start.
+    /// Deletes a journal that no shard uses any more. Renames it first, because a partly deleted journal would look
+    /// corrupt to the next startup.
     async fn remove_journal(&self, journal: &RecoveredJournal) -> io::Result<()> {
         let io = &self.0.io;
         let mut gone = journal.dir.clone().into_os_string();
-        // One that could not be removed may still have its name.
+        // A random part avoids colliding with an earlier journal that could not be deleted.
         gone.push(format!(".{:016x}{GONE}", io.random_u64()));
-        let root = journal.dir.parent().expect("a journal is in a directory of journals");
+        let root = journal.dir.parent().expect("a journal directory must have a parent");
         io.rename(&journal.dir, Path::new(&gone)).await?;
         io.sync_dir(root).await?;
         remove_gone_journals(io, root).await

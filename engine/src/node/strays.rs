@@ -1,9 +1,12 @@
-//! Directories of partitions that a start finds and no topic owns any more.
+//! Scans the data directories at startup, locates each partition's directory, and removes strays: directories that no
+//! topic owns.
 //!
-//! The metadata log is the only truth about topics, and a directory says by its `partition.metadata` whose it is. The
-//! invariant: what is removed belongs to a topic whose deletion the metadata log names, or holds nothing but a log's files
-//! without records. That the log does not know a topic proves nothing: it may be an older copy. Whatever cannot be told or
-//! removed stays, the operator is told, and the start goes on.
+//! The metadata log is authoritative for topics, and a directory identifies its partition in `partition.metadata`. A
+//! topic's absence from the metadata log proves nothing, because the log may be an older copy. A directory that cannot
+//! be identified or removed is kept and logged, and startup continues.
+//!
+//! Invariant: a directory is removed as a stray only if the metadata log records its topic's deletion, or if it
+//! contains only log files without records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,61 +25,62 @@ use crate::shard::message::owner;
 use crate::shard::storage::data_dirs::Found;
 use crate::shard::storage::removal::{DOOMED, finish, remove_partition_dir};
 
-/// Whose a directory is.
+/// The partition or topic that a directory belongs to.
 enum Owner {
-    /// A partition that the metadata knows.
+    /// A partition that exists in the metadata.
     Known(PartitionId),
-    /// A topic that the metadata does not know.
+    /// A topic, given by id, for which the metadata has no such partition.
     Gone(Uuid),
-    /// Nobody's that is known by what it holds: it says no topic.
+    /// Neither the directory's name nor its contents identify a topic.
     Unsaid,
 }
 
-/// What becomes of a directory.
+/// What startup does with a directory that no checkpoint or journal refers to.
 enum Fate {
     Stays,
-    /// And the operator is told why.
+    /// Keep the directory and log this reason.
     StaysFor(String),
     Goes(String),
-    /// It has been renamed already.
+    /// Finish deleting a directory that has already been renamed.
     GoesOn,
-    /// It is this partition's.
+    /// Use the directory for this partition.
     IsOf(PartitionId),
-    /// In it grows the copy of this partition, which is to move there.
+    /// The directory is the partial copy of this partition from an interrupted move.
     IsCopyOf(PartitionId),
-    /// It holds records of this partition that a journal or a checkpoint should know of.
+    /// The directory has records of this partition, but the journal or checkpoint that should list them does not.
     LacksJournal(PartitionId),
 }
 
-/// Whether journals, or their checkpoints, may be missing.
+/// Whether journals or their checkpoints may be missing, and if so whether that loss is accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LostJournals {
     None,
     ToBeRestored,
-    /// By the operator.
+    /// The operator has accepted the loss with `--accept-loss`.
     Accepted,
 }
 
-/// One of two directories of a partition. The newer has more of its segments, and else has been moved more often.
+/// One of two directories found for the same partition. The newer one has more of the partition's segments or, on a
+/// tie, a higher move count.
 struct Rival {
-    /// Those that are known, and there. Each has all of them, unless somebody has meddled.
+    /// The expected segments that are present. Both directories have all of them unless files were changed externally.
     segments: BTreeSet<SegmentName>,
     moves: u32,
 }
 
-/// What a start found out about directories.
+/// The partition locations found by the startup scan.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Places {
-    /// Where partitions are, but for those in the usual directory of the only place.
+    /// Each partition's directory. With a single data directory, those that have the default name are omitted.
     pub found: BTreeMap<PartitionId, Found>,
-    /// Those that begin anew, for no journal names what is in their usual directory.
+    /// Partitions that are recreated empty, because no journal lists the records in their default directory.
     pub begun_anew: BTreeSet<PartitionId>,
-    /// Those that are on their way to the data directory of that number.
+    /// Interrupted moves, each with the index of its destination data directory.
     pub moves: Vec<(PartitionId, usize)>,
 }
 
 impl Places {
-    /// What of that concerns one of the shards.
+    /// Returns the subset for the partitions that `shard` owns.
     pub(super) fn of(&self, shard: usize, shards: usize) -> Places {
         let is_own = |id: &PartitionId| owner(*id, shards) == shard;
         Places {
@@ -87,22 +91,22 @@ impl Places {
     }
 }
 
-/// What the data directories hold.
+/// A listing of the data directories, with the recovered state and metadata to check it against.
 pub(super) struct Survey<'a> {
     io: &'a Io,
     data_dirs: &'a [PathBuf],
-    /// What the journals say.
+    /// The state recovered from journals and checkpoints.
     pub recovered: &'a Recovered,
-    /// What the metadata log says.
+    /// The current metadata image.
     pub image: &'a MetadataImage,
-    /// Of each, its directories.
+    /// The subdirectory names of each data directory.
     entries: Vec<Vec<String>>,
-    /// Names of directories, in order, whose files a checkpoint or the journal knows.
+    /// The directories that a checkpoint or journal expects to contain files, sorted by name.
     known: Vec<(String, PartitionId)>,
 }
 
 impl<'a> Survey<'a> {
-    /// Looks what there is.
+    /// Lists the data directories.
     ///
     /// # Errors
     /// If a data directory cannot be read.
@@ -127,29 +131,30 @@ impl<'a> Survey<'a> {
         at.ok().map(|at| self.known[at].1)
     }
 
-    /// How many partitions have files that are in none of the data directories.
+    /// Returns the number of partitions whose expected directory is in none of the data directories.
     pub(super) fn lost(&self) -> usize {
         self.lost_ids().len()
     }
 
-    /// Which these are.
+    /// Returns the partitions whose expected directory is in none of the data directories.
     pub(super) fn lost_ids(&self) -> BTreeSet<PartitionId> {
         let there: BTreeSet<_> = self.entries.iter().flatten().filter_map(|directory| self.known(directory)).collect();
         self.known.iter().map(|(_, id)| *id).filter(|id| !there.contains(id)).collect()
     }
 
-    /// Removes directories of topics that are gone, and what a deletion or a move left half done. A damaged journal may have
-    /// lost the only groups that named a partition: what its directory holds stays as it is, and the log begins anew in another.
+    /// Removes the directories of deleted topics and the leftovers of interrupted deletions and moves, and returns the
+    /// partition locations. If a corrupt journal has lost all trace of a partition, its directory is kept untouched and
+    /// the log is recreated in another one.
     ///
     /// # Errors
-    /// If no journal knows of what a directory holds and lost `journals` are to be restored; or if two directories both
-    /// could be a partition's.
+    /// If no journal lists a directory's records and the lost `journals` are to be restored, or if it is ambiguous
+    /// which of two directories belongs to a partition.
     pub(super) async fn remove_strays(&self, journals: LostJournals) -> io::Result<Places> {
         let (mut places, lost) = (Places::default(), self.lost());
         if lost > 0 {
             tracing::error!(
                 partitions = lost,
-                "directories of partitions are missing; `corelog log verify` names them"
+                "some partition directories are missing; run `corelog log verify` to list them"
             );
         }
         for (number, directories) in self.entries.iter().enumerate() {
@@ -167,7 +172,7 @@ impl<'a> Survey<'a> {
         let (io, data_dir) = (self.io, &self.data_dirs[number]);
         let dir = data_dir.join(directory);
         let look = async || fate(io, &dir, directory, self.recovered, self.image, lost != LostJournals::None).await;
-        let removed = match despite_lacks(io, "the look at a partition's directory", look).await {
+        let removed = match despite_lacks(io, "the scan of a partition directory", look).await {
             Ok(Fate::Stays) => return Ok(()),
             Ok(Fate::IsOf(id)) => return self.note(places, id, number, directory).await,
             Ok(Fate::IsCopyOf(id)) => {
@@ -182,8 +187,8 @@ impl<'a> Survey<'a> {
                 directory::make_at(io, &other, id).await?;
                 tracing::error!(
                     directory,
-                    "holds records that the journal, which is damaged, does not name: they are left alone, and the partition \
-                     begins anew in {}",
+                    "the journal is corrupt and no longer lists this partition; keeping the old directory \
+                     and recreating the partition in {}",
                     other.display()
                 );
                 places.found.insert(id, Found { data_dir: number, is_other: true });
@@ -191,17 +196,17 @@ impl<'a> Survey<'a> {
                 return Ok(());
             }
             Ok(Fate::StaysFor(why)) => {
-                tracing::warn!(directory, "{why}: it is left alone");
+                tracing::warn!(directory, "ignoring an unexpected directory: {why}");
                 return Ok(());
             }
             Ok(Fate::Goes(why)) => {
-                tracing::info!(directory, "removing a directory that no topic owns: {why}");
+                tracing::info!(directory, "removing a stray partition directory: {why}");
                 remove_partition_dir(io, data_dir, &dir).await
             }
             Ok(Fate::GoesOn) => finish(io, data_dir, &dir).await,
             Err(error) => {
-                tracing::warn!("{} cannot be looked into: {error}", dir.display());
-                // By its name it may be a partition's, which must not begin anew on another disk.
+                tracing::warn!("failed to read the directory {}: {error}", dir.display());
+                // Go by the name: if it is a partition's, that partition must not be recreated on another disk.
                 let unknown = Contents { has_foreign: true, ..Contents::default() };
                 return match owner_of(directory, &unknown, self.recovered, self.image) {
                     Owner::Known(id) => self.note(places, id, number, directory).await,
@@ -210,15 +215,15 @@ impl<'a> Survey<'a> {
             }
         };
         if let Err(error) = removed {
-            tracing::warn!(directory, "could not be removed ({error}): the next start tries it again");
+            tracing::warn!(directory, "failed to delete a stray partition directory ({error}); will retry at the next startup");
         }
         Ok(())
     }
 
-    /// What one of two directories of a partition holds; `None` if it is another partition's.
+    /// Inspects one of two directories found for a partition. Returns `None` if it belongs to another partition.
     async fn rival(&self, id: PartitionId, dir: &Path) -> io::Result<Option<Rival>> {
         let look = async || Ok((self.io.read_dir(dir).await?, Label::of(self.io, dir).await?));
-        let (entries, label) = despite_lacks(self.io, "the look at a partition's directory", look).await?;
+        let (entries, label) = despite_lacks(self.io, "the scan of a partition directory", look).await?;
         let is_there = |segment: &Segment| {
             let path = segment.log_path(dir);
             entries.iter().any(|entry| path.file_name().is_some_and(|name| name == entry.name.as_str()))
@@ -233,8 +238,8 @@ impl<'a> Survey<'a> {
         Ok((!label.is_of_another(id)).then_some(Rival { segments, moves: label.moves }))
     }
 
-    /// The partition's directory is there. A crash may have left the one that it was moved away from; what is in its usual one
-    /// stays where it has another.
+    /// Records a partition's directory. If a crash during a move left two, keeps the newer and deletes the older. A
+    /// directory with the alternate name takes precedence over the default one, which is left untouched.
     async fn note(&self, places: &mut Places, id: PartitionId, number: usize, directory: &str) -> io::Result<()> {
         let found = Found { data_dir: number, is_other: partition_of_other(directory).is_some() };
         let Some(before) = places.found.get(&id).copied() else {
@@ -250,11 +255,12 @@ impl<'a> Survey<'a> {
         let path = |found: Found| self.data_dirs[found.data_dir].join(directory);
         let mut rivals = [(before, self.rival(id, &path(before)).await?), (found, self.rival(id, &path(found)).await?)];
         let age = |(_, rival): &(Found, Option<Rival>)| rival.as_ref().map(|rival| (rival.segments.len(), rival.moves));
-        // Of two that are other partitions' the first stays in its place: the partition's own may be on a third disk.
+        // If both belong to other partitions, keep the first as a placeholder: the real directory may be on a third
+        // disk.
         if age(&rivals[0]).is_some() && age(&rivals[0]) == age(&rivals[1]) {
             let (one, other) = (path(before), path(found));
-            let what = "both say that they are the newest directory of their partition; move the files of one into the other, \
-                        or the wrong one away";
+            let what = "both appear to be the current directory of the same partition; merge their files into one, or \
+                 move the wrong one away";
             return Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,
                 format!("{} and {} {what}", one.display(), other.display()),
@@ -270,20 +276,21 @@ impl<'a> Survey<'a> {
         places.found.insert(id, newer);
         let left = path(older);
         let Some((of_newer, of_older)) = of_newer.zip(of_older) else {
-            tracing::warn!("{} is of another partition than its name says: it is left alone", left.display());
+            tracing::warn!("ignoring {}: it belongs to a different partition than its name suggests", left.display());
             return Ok(());
         };
         if !of_older.segments.is_subset(&of_newer.segments) {
             tracing::error!(
-                "{} has segments that {} lacks, from which the partition is served; stop the broker and move them there",
+                "{} has segments that are missing from {}, the partition's current directory; stop the \
+                 broker and move them there",
                 left.display(),
                 path(newer).display()
             );
             return Ok(());
         }
-        tracing::info!("removing {}, from which the partition was moved away", left.display());
+        tracing::info!("removing {}, left over from a log directory move", left.display());
         if let Err(error) = remove_partition_dir(self.io, &self.data_dirs[older.data_dir], &left).await {
-            tracing::warn!("{} could not be removed ({error}): the next start tries it again", left.display());
+            tracing::warn!("failed to delete {} ({error}); will retry at the next startup", left.display());
         }
         Ok(())
     }
@@ -314,38 +321,39 @@ async fn fate(
         |id| !recovered.logs.contains_key(&id) || lacks_journals && recovered.may_have_lost_segments_of(id);
     Ok(match owner_of(name, &contents, recovered, image) {
         Owner::Known(id) if !is_named_after(id) || contents.label.is_of_another(id) => {
-            Fate::StaysFor("its partition.metadata names a partition whose directory has another name".to_owned())
+            Fate::StaysFor("its name does not match the partition in its partition.metadata".to_owned())
         }
         Owner::Known(id) if contents.has_records && is_unknown(id) => Fate::LacksJournal(id),
         Owner::Known(id) => Fate::IsOf(id),
-        // Only a deletion gives such a name.
+        // Only topic deletion creates such a name.
         Owner::Gone(_) if deleted_topic(name).is_some() => Fate::GoesOn,
         Owner::Gone(topic_id) if !image.deleted.contains(&topic_id) => {
-            Fate::StaysFor(format!("the metadata log knows neither its topic {topic_id} nor of a deletion of it"))
+            Fate::StaysFor(format!("the metadata log has no record of its topic {topic_id}, not even a deletion"))
         }
         Owner::Gone(_)
             if contents.label.partition.zip(partition_of(name)).is_some_and(|(said, named)| said != named) =>
         {
-            Fate::StaysFor("a deleted partition's, under a name that somebody else has given it".to_owned())
+            Fate::StaysFor("it belongs to a deleted partition but was renamed externally".to_owned())
         }
-        _ if contents.has_foreign => Fate::StaysFor("holds what no partition's log has put there".to_owned()),
+        _ if contents.has_foreign => Fate::StaysFor("it contains files that the broker did not create".to_owned()),
         Owner::Gone(topic_id) => Fate::Goes(format!("its topic {topic_id} has been deleted")),
         Owner::Unsaid if contents.has_records => {
-            Fate::StaysFor("does not say which topic its records belong to".to_owned())
+            Fate::StaysFor("it holds records but does not identify their topic".to_owned())
         }
-        // It may be anybody's, and takes no room.
+        // An empty directory may not be ours, and uses no space.
         Owner::Unsaid if contents.is_empty => Fate::Stays,
         Owner::Unsaid => Fate::Goes("it holds no records".to_owned()),
     })
 }
 
-/// Names of the directories, in order, whose files a checkpoint or the journal knows, and whose they are.
+/// Returns the directories that a checkpoint or journal expects to contain files, with their partitions, sorted by
+/// name.
 fn names_with_files(
     recovered: &Recovered,
     image: &MetadataImage,
     others: &BTreeSet<PartitionId>,
 ) -> Vec<(String, PartitionId)> {
-    // A partition's first batches may have gone past the journal, to a segment of which no checkpoint knows yet.
+    // A partition's first batches may have bypassed the journal, into a segment that no checkpoint lists yet.
     let is_extent = |piece: &Piece| matches!(piece, Piece::Extent(..));
     let has_files = |log: &&RecoveredLog| !log.record.segments.is_empty() || log.pieces.iter().any(is_extent);
     let name = |id: PartitionId| match others.contains(&id) {
@@ -364,19 +372,19 @@ fn usual_name(image: &MetadataImage, id: PartitionId) -> Option<String> {
 }
 
 fn lost_journal(dir: &Path) -> io::Error {
-    let what = "holds records, but no journal or checkpoint in @journal knows of it; restore @journal, or move the \
-                directory away if its records may be lost";
+    let what = "holds records, but no journal or checkpoint in @journal lists it; restore @journal, or move the \
+         directory away if losing its records is acceptable";
     io::Error::new(io::ErrorKind::InvalidData, format!("{} {what}", dir.display()))
 }
 
 fn owner_of(name: &str, contents: &Contents, recovered: &Recovered, image: &MetadataImage) -> Owner {
     let other = partition_of_other(name);
     let Some(partition) = other.map(|id| id.partition).or_else(|| partition_of(name)) else { return Owner::Unsaid };
-    // Of what was being removed the file that says it may be gone.
+    // Prefer the name: a partly deleted directory may have lost its `partition.metadata`.
     let said = other.map(|id| id.topic_id).or_else(|| deleted_topic(name)).or(contents.label.topic_id);
     let Some(topic_id) = said else {
-        // The first drain was cut off before it had said. What it drained is in the journal still: records that none knows
-        // are of an older topic of that name.
+        // The first drain was interrupted before it wrote `partition.metadata`. Its records would still be in the
+        // journal, so records that no journal lists belong to an older topic of the same name.
         let begun = image.topics.values().find(|topic| name == format!("{}-{partition}", topic.name));
         let id = begun.map(|topic| PartitionId { topic_id: topic.id, partition });
         let is_known = |id: &PartitionId| {
@@ -388,18 +396,18 @@ fn owner_of(name: &str, contents: &Contents, recovered: &Recovered, image: &Meta
     if image.has_partition(id.topic_id, id.partition) { Owner::Known(id) } else { Owner::Gone(topic_id) }
 }
 
-/// The topic whose deletion has given a directory this name: `<topic id>-<partition>-delete`.
+/// Parses the topic id from a deleted partition's directory name, `<topic id>-<partition>-delete`.
 fn deleted_topic(name: &str) -> Option<Uuid> {
     name.strip_suffix("-delete")?.rsplit_once('-')?.0.parse().ok()
 }
 
-/// The partition's index in a directory's name: `<topic>-<partition>`, or `<topic id>-<partition>-delete`.
+/// Parses the partition index from a directory name: `<topic>-<partition>` or `<topic id>-<partition>-delete`.
 fn partition_of(name: &str) -> Option<i32> {
     let (topic, partition) = name.strip_suffix("-delete").unwrap_or(name).rsplit_once('-')?;
     partition.parse().ok().filter(|partition| !topic.is_empty() && *partition >= 0)
 }
 
-/// Whether a directory has a partition's name.
+/// Returns true if `name` has the form of a partition directory's name.
 pub(super) fn looks_like_partition(name: &str) -> bool {
     !name.starts_with('@') && partition_of(name).is_some()
 }
@@ -411,8 +419,8 @@ mod tests {
     use crate::metadata::MetadataRecord;
     use crate::metadata::partitions::PartitionState;
 
-    /// Seed 799 of the simulation: an older topic's first drain was cut off before its directory said whose it is, and the
-    /// next topic of that name had no records yet. The broker did not start any more.
+    /// Regression test: an older topic's first drain was interrupted before writing `partition.metadata`, and a new
+    /// topic of the same name had no records yet. The broker then failed to start.
     #[test]
     fn records_in_a_directory_that_does_not_say_whose_it_is_are_the_topics_only_if_a_journal_knows_of_some() {
         let id = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };
@@ -422,7 +430,7 @@ mod tests {
             MetadataRecord::Topic { id: id.topic_id, name: "t".to_owned() },
             MetadataRecord::Partition { topic_id: id.topic_id, partition: id.partition, state },
         ] {
-            image.apply(&record).expect("a new topic");
+            image.apply(&record).expect("the records of a new topic must apply");
         }
         let contents = Contents { has_records: true, ..Contents::default() };
         let mut recovered = Recovered::default();

@@ -1,8 +1,9 @@
-//! A start, as a shard sees it: it reads journals, takes over its logs, and gives up old files.
+//! A shard's startup recovery: it reads journals, adopts its logs and releases the old journal files.
 //!
-//! What was above the drained ends goes into a journal file of this start, under a new ownership number, and then a
-//! checkpoint is written; only when all shards have come so far the old files are given up. A crash at any point leaves
-//! either the old files or everything that replaces them.
+//! Records that were not yet drained to segments are copied into a new journal file under a new owner epoch, and a
+//! checkpoint is written. The old files are released only after every shard has done so.
+//!
+//! Invariant: a crash at any point leaves either the old files or their complete replacement.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +32,7 @@ use crate::log::{Log, PartitionId};
 use crate::metadata::configs::in_force::{TopicConfig, TopicConfigs};
 use crate::protocol::Uuid;
 
-/// The shard's side of the start.
+/// The shard's side of startup.
 impl Core {
     pub(super) async fn start_shard(&self) -> Result<(), StartError> {
         let metadata = self.shards();
@@ -44,7 +45,7 @@ impl Core {
                 }
                 Message::Start(start) => break *start,
                 Message::Ready(Err(error)) => return Err(error),
-                _ => unreachable!("a start begins with the journals and the logs"),
+                _ => unreachable!("expected ReadJournals or Start as a shard's first startup messages"),
             }
         };
         let old = start.journal.clone();
@@ -64,7 +65,7 @@ impl Core {
                     ready?;
                     adopted?;
                     assert!(has_released, "a shard must release its old journal files before serving requests");
-                    let shard = self.0.shard.borrow().clone().expect("the shard was adopted");
+                    let shard = self.0.shard.borrow().clone().expect("successful recovery must have created the shard");
                     shard.run();
                     if self.config().cluster.is_some() {
                         let (core, shard) = (self.clone(), shard.clone());
@@ -75,7 +76,7 @@ impl Core {
                     requests.into_iter().chain(early).for_each(|message| self.receive(message));
                     return Ok(());
                 }
-                // Another core was told earlier that the broker is ready, and asks already.
+                // Another core received `Ready` first and is already sending requests.
                 request => requests.push_back(request),
             }
         }
@@ -92,7 +93,7 @@ impl Core {
         Ok(readings)
     }
 
-    /// Gives up the files that an earlier start left, now that every core has taken over what they hold.
+    /// Releases the previous run's journal files, now that every core has adopted their contents.
     async fn release(&self, old: Option<&RecoveredJournal>) -> Result<(), StartError> {
         let Some(shard) = self.0.shard.borrow().clone() else { return Ok(()) };
         match old {
@@ -105,7 +106,8 @@ impl Core {
         Ok(())
     }
 
-    /// Opens the journal and puts everything above the drained ends into it, durably, then a checkpoint.
+    /// Opens the journal, durably copies all undrained records into it and writes a checkpoint. Adds a remedy to the
+    /// error if the disk is full.
     async fn adopt(&self, start: StartOf) -> Result<(), StartError> {
         let config = &self.0.config;
         let dir = config.own_journal_dir(self.0.io.core());
@@ -117,10 +119,10 @@ impl Core {
         }
         let space = self.0.io.disk_space(&dir).await;
         Err(match space.is_ok_and(|space| space.files_available == 0) {
-            true => error.or("the filesystem takes no more files (df -i): remove some"),
+            true => error.or("the filesystem is out of inodes (see df -i); delete some files"),
             false => error.or(
-                "free some room; a start with the same --cores, --journal and order of --data-dir as the last one needs none, \
-                 but for batches of more than a sixteenth of a core's journal",
+                "free some disk space. Starting with the same --cores, --journal and --data-dir order as \
+                 last time needs no extra space, unless a batch is larger than 1/16 of a core's journal",
             ),
         })
     }
@@ -187,18 +189,19 @@ impl Core {
         });
         shard.run_settling();
         let configs = TopicConfigs::new(start.image.broker_values(&config.settings));
-        // Logs stand in the order of their topics.
+        // Logs are sorted by topic, so cache the last topic's config.
         let mut last: Option<(Uuid, TopicConfig)> = None;
         let mut found = Vec::with_capacity(start.logs.len());
         for recovered in start.logs {
             let topic =
-                start.image.topics.get(&recovered.record.id.topic_id).expect("logs of unknown topics were dropped");
+                start.image.topics.get(&recovered.record.id.topic_id).expect("every recovered log must belong to a topic in the image");
             let ownership = recovered.record.ownership + 1;
             let (home, dir) = shard.place_of(topic, recovered.record.id);
             let mut log = Log::restore(recovered.record, dir, Default::default());
             log.set_ownership(ownership);
             if config.accept_loss && log.is_suspended() {
-                tracing::warn!(partition = %log.id, "its end could not be proved; the loss is accepted");
+                tracing::warn!(partition = %log.id, "records may be missing from the end of this log; resuming the partition because of \
+                     --accept-loss");
                 log.accept_loss();
             }
             let id = log.id;
@@ -212,7 +215,7 @@ impl Core {
             }
             found.push((id, pieces));
         }
-        // Producers in the journal are newer than those of any checkpoint.
+        // Replay only after all logs are restored: producer state in the journal is newer than that in any checkpoint.
         for (id, pieces) in found {
             shard.adopter.adopt(id, pieces).await?;
         }
@@ -222,7 +225,7 @@ impl Core {
         shard.moves.go_on_moving(start.places.moves).await;
         journal.idle_or(&self.0.failure).await;
         if self.0.failure.is_set() {
-            return Err(io::Error::other("the disk failed while the logs were taken over"));
+            return Err(io::Error::other("the disk failed during log recovery"));
         }
         shard.house.write_checkpoint(replay_from).await?;
         journal.keep_to_bound();
@@ -230,11 +233,12 @@ impl Core {
         Ok(())
     }
 
-    /// The files of earlier starts hold nothing that is needed now.
+    /// Recycles or deletes the journal and checkpoint files of earlier runs, which are no longer needed.
     async fn give_up_old_files(&self, old: &RecoveredJournal, shard: &Rc<Shard>) -> io::Result<()> {
         let io = &self.0.io;
         checkpoint::remove_others(io, &old.dir, Some(shard.house.checkpoint_generation())).await?;
-        // On a full disk a core has no more of them than it had before: what is beyond that is another's room for the next start.
+        // On a nearly full disk, keep no more files than before: any extra space is needed for other cores' startup
+        // reserves.
         let most = match shard.health.lacks_room_for_starts().await? {
             true => old.needed.len().saturating_sub(shard.adopter.journal_files_made()),
             false => JOURNAL_FILES,
@@ -250,7 +254,8 @@ impl Core {
     }
 }
 
-/// Opens and locks the files of that size, for the journal to use again, but at most so many; removes the others.
+/// Opens and locks up to `max_files` of the named files that are `file_bytes` long, for the journal to reuse. Deletes
+/// the rest.
 async fn open_reusable(
     io: &Io,
     dir: &Path,

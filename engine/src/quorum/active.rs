@@ -1,7 +1,10 @@
-//! A voter as the controller: what it has applied, and while it is the active one, what it decides.
+//! The controller state machine of a quorum member: applies committed entries and, while this node is the active
+//! controller, proposes new ones.
 //!
-//! One entry is under way at a time; all that is asked meanwhile shares the next. The invariant: a reply leaves only when all that it
-//! was decided on is committed and applied. Knows neither Raft nor connections.
+//! One entry is in flight at a time, and all requests that arrive meanwhile share the next. The module is independent
+//! of Raft and of the network.
+//!
+//! Invariant: a reply is sent only when all state that it was based on is committed and applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,48 +24,50 @@ use crate::link::frame::Sender;
 use crate::metadata::records::encode_all;
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
 
-/// Between two steps in which partitions go back to their preferred leaders.
+/// Interval between steps of an automatic preferred leader rebalance.
 const REBALANCE_STEP: Duration = Duration::from_secs(1);
 
-/// Who has asked, and the number of its request.
+/// Identifies a controller request by its sending node and request number.
 pub(super) type Asker = (Sender, u64);
 
-/// The next entry, while it is being decided.
+/// The next log entry while it is being built, with the controller state that results from it.
 struct Draft {
     controller: Controller,
     data: Vec<u8>,
     changes_voters: bool,
 }
 
-/// See the module.
+/// A quorum member's applied metadata and, while it is the active controller, its broker sessions and pending requests.
 pub(super) struct Active {
     io: Io,
-    /// Has all that is applied.
+    /// The controller state with all applied entries.
     controller: Controller,
-    /// The term of the last entry of that.
+    /// The term of the last applied entry.
     applied_term: u64,
     delta: MetadataDelta,
-    /// The snapshot that is coming: its index, how many parts it has had, and what these make.
+    /// The snapshot being received: its log index, the number of parts so far, and the state built from them.
     receiving: Option<(u64, u32, Controller)>,
     pub sessions: Sessions,
-    /// The term in which it is active.
+    /// The term in which this node is the active controller, or `None` if it is not.
     term: Option<u64>,
-    /// The last registration of each broker since the last entry, with its echo.
+    /// Each broker's latest registration request since the last entry, with the liveness token that its heartbeat
+    /// echoed.
     pub registrations: BTreeMap<i32, (Sender, Registration, u64)>,
-    /// Brokers that are to be told why they are not registered.
+    /// Brokers whose registration was rejected, with the reason to send to them.
     pub turned_away: Vec<(Sender, String)>,
     asked: VecDeque<(Asker, ControllerRequest)>,
-    /// The index of the entry that is under way, and since when it is.
+    /// The index of the entry in flight, and when it was proposed.
     proposed: Option<(u64, Instant)>,
-    /// Who waits for it.
+    /// Replies to send once the entry in flight is applied.
     waiting: Vec<(Asker, ControllerReply)>,
-    /// When [`ControllerRequest::Tend`] is due, and [`ControllerRequest::Rebalance`].
+    /// When the next [`ControllerRequest::Tend`] (partition maintenance) is due. `rebalance_at` is the same for
+    /// [`ControllerRequest::Rebalance`].
     tend_at: Option<Instant>,
     rebalance_at: Option<Instant>,
 }
 
 impl Active {
-    /// One that has applied nothing.
+    /// Creates an inactive controller with no entries applied.
     pub(super) fn new(io: &Io, controller: Controller, sessions: Sessions) -> Active {
         Active {
             io: io.clone(),
@@ -82,7 +87,7 @@ impl Active {
         }
     }
 
-    /// What is applied.
+    /// Returns the metadata image of all applied entries.
     pub(super) fn image(&self) -> &Arc<MetadataImage> {
         self.controller.image()
     }
@@ -95,9 +100,9 @@ impl Active {
         self.term
     }
 
-    /// What has changed since this was last asked.
+    /// Takes the changes since the last call, and schedules partition maintenance if they call for it.
     pub(super) fn take_delta(&mut self) -> MetadataDelta {
-        // A seat has a lease's time to come back before anybody is elected uncleanly.
+        // Give electable replicas one lease period to return before any unclean election.
         let after_lease = self.io.now() + self.sessions.timing().lease;
         if self.delta.has_brokers {
             self.tend_at = Some(after_lease);
@@ -107,10 +112,10 @@ impl Active {
         std::mem::take(&mut self.delta)
     }
 
-    /// Applies a committed entry, if it is the next one.
+    /// Applies a committed entry. Ignores it unless it is the next in sequence.
     ///
     /// # Errors
-    /// If a newer version has written it.
+    /// If the entry cannot be decoded or applied, as when a newer version wrote it.
     pub(super) fn apply(&mut self, index: u64, term: u64, data: Bytes) -> io::Result<()> {
         if index as i64 == self.image().offset.max(0) + 1 {
             apply(&mut self.controller, index, data)?.iter().for_each(|record| self.delta.note(record));
@@ -119,10 +124,10 @@ impl Active {
         Ok(())
     }
 
-    /// Takes a part of a snapshot, if it is the next one. With the last one that is applied.
+    /// Adds a snapshot part if it is the next in sequence. The last part installs the snapshot.
     ///
     /// # Errors
-    /// If a newer version has written it.
+    /// If the part cannot be decoded or applied, as when a newer version wrote it.
     pub(super) fn receive(&mut self, part: SnapshotPart) -> io::Result<()> {
         let SnapshotPart { index, term, number, count, records } = part;
         let is_news = index as i64 > self.image().offset;
@@ -141,24 +146,26 @@ impl Active {
         Ok(())
     }
 
-    /// The index of the snapshot that is coming, and how many parts it has had.
+    /// Returns the log index of the snapshot being received and the number of parts received so far.
     pub(super) fn receiving(&self) -> Option<(u64, u32)> {
         self.receiving.as_ref().map(|(index, parts, _)| (*index, *parts))
     }
 
-    /// Takes a request, in its term.
+    /// Queues a request. It is dropped if the current term ends first.
     pub(super) fn ask(&mut self, from: Asker, request: ControllerRequest) {
         assert!(self.term.is_some(), "only the active controller may queue requests");
         self.asked.push_back((from, request));
     }
 
-    /// Takes up in which term it is active now, if in any. Gives the replies that hold of what is applied.
+    /// Sets the term in which this node is the active controller (`None` if inactive). Returns the replies whose entry
+    /// has been applied.
     pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Asker, ControllerReply)> {
         if let Some((old, new)) = self.term.zip(term) {
             assert!(new >= old, "the active controller's term decreased from {old} to {new}");
         }
         if std::mem::replace(&mut self.term, term) != term {
-            // Its entry may be committed all the same. Who has asked turns to the next controller.
+            // Drop pending requests, although the entry in flight may still commit. The requesters retry with the next
+            // controller.
             (self.asked, self.waiting, self.proposed) = Default::default();
             (self.tend_at, self.rebalance_at) =
                 (Some(self.io.now() + self.sessions.timing().lease), self.next_rebalance());
@@ -184,8 +191,8 @@ impl Active {
         values.boolean("auto.leader.rebalance.enable").then(|| self.io.now() + Duration::from_secs(seconds as u64))
     }
 
-    /// Decides what is due and what is asked, unless an entry is under way. An entry begins with what `first` gives. `propose` gives
-    /// the index of the entry that it makes.
+    /// Builds and proposes the next entry from due periodic work and queued requests, unless one is in flight. The
+    /// entry starts with the records from `first`. `propose` appends it and returns its index.
     pub(super) async fn decide(
         &mut self,
         first: impl FnOnce(&Controller) -> Vec<MetadataRecord>,
@@ -206,7 +213,7 @@ impl Active {
         if let Some(request) = due {
             match self.add(&mut draft, &request).await {
                 Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
-                other => tracing::error!("brokers cannot be fenced or unfenced: {other:?}"),
+                other => tracing::error!("the controller failed to fence or unfence brokers: {other:?}"),
             }
         }
         self.admit(&mut draft).await;
@@ -216,7 +223,7 @@ impl Active {
         if self.rebalance_at.is_some_and(|at| at <= now) {
             let before = draft.data.len();
             self.add(&mut draft, &ControllerRequest::Rebalance).await;
-            // It moves only so many at once.
+            // One step moves a limited number of leaders, so continue soon if any moved.
             self.rebalance_at =
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
@@ -227,17 +234,18 @@ impl Active {
             self.waiting.push((*from, reply));
             self.asked.pop_front();
         }
-        // Also a reply without records has its entry: else one that is deposed would confirm what a successor has changed.
+        // Even a reply without records waits for an entry. Otherwise a deposed controller could confirm state that its
+        // successor has changed.
         self.proposed =
             (!draft.data.is_empty() || !self.waiting.is_empty()).then(|| (propose(draft.data), self.io.now()));
     }
 
-    /// A broker learns that it is registered from the metadata.
+    /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata.
     async fn admit(&mut self, draft: &mut Draft) {
         for (id, (sender, registration, echo)) in std::mem::take(&mut self.registrations) {
             let why = match self.sessions.admit(self.io.now(), draft.controller.image(), &registration, echo) {
                 Admission::Later => None,
-                Admission::Duplicate => Some(format!("Another process is broker {id}, and its lease has not run out.")),
+                Admission::Duplicate => Some(format!("Another process is registered as broker {id}, and its lease has not expired.")),
                 Admission::Now => match self.add(draft, &ControllerRequest::JoinCluster(registration)).await {
                     Some(ControllerReply::JoinCluster(Err(refusal))) => refusal.message,
                     _ => None,
@@ -247,7 +255,7 @@ impl Active {
         }
     }
 
-    /// Decides a request on the draft; `None` if it has to wait for the next.
+    /// Handles a request against the draft and adds its records. Returns `None` if it must wait for the next entry.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
         let (io, pace) = (&self.io, Pace::new(&self.io));
         let Decision { records, reply, after } = draft.controller.handle(request, &mut || io.random_u64(), &pace).await;
@@ -260,7 +268,7 @@ impl Active {
             let is_of_roles = |record: &&MetadataRecord| {
                 matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStanding { .. })
             };
-            records.iter().filter(is_of_roles).for_each(|record| tracing::debug!(?record, "a change is proposed"));
+            records.iter().filter(is_of_roles).for_each(|record| tracing::debug!(?record, "proposing metadata record"));
             draft.changes_voters |= changes_voters;
             draft.data.extend_from_slice(&bytes);
             draft.controller = after;
@@ -269,10 +277,10 @@ impl Active {
     }
 }
 
-/// Gives the records.
+/// Decodes an entry, applies it to `controller` and returns its records.
 fn apply(controller: &mut Controller, index: u64, data: Bytes) -> io::Result<Vec<MetadataRecord>> {
     let unknown =
-        |what: &dyn std::fmt::Display| io::Error::other(format!("entry {index} of the metadata log holds {what}"));
+        |what: &dyn std::fmt::Display| io::Error::other(format!("entry {index} of the metadata log contains {what}"));
     let records = MetadataRecord::decode_all(data).map_err(|error| unknown(&error))?;
     controller.apply(&records, index as i64).map_err(|error| unknown(&error))?;
     Ok(records)

@@ -1,7 +1,9 @@
-//! The other nodes as a voter knows them by their beats, and what the active controller owes them: metadata, and replies.
+//! Tracks the other nodes through their heartbeats, and sends them metadata and replies on behalf of the active
+//! controller.
 //!
-//! Who has no vote is sent what is committed, one message for each beat, and so is a voter that the kept entries do not reach. A reply
-//! waits until all brokers show what it speaks of, so that a client may go to any of them next. Nothing here is durable.
+//! Non-voters receive committed entries, one message per heartbeat. Any node that is behind the retained entries, voter
+//! or not, receives a snapshot. A reply is held briefly until every broker has published the corresponding image, so
+//! that the client can go to any broker next. None of this state is persisted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,24 +21,25 @@ use crate::link::frame::Sender;
 use crate::metadata::MetadataImage;
 use crate::protocol::{ErrorCode, Refusal, Uuid};
 
-/// A process is forgotten that was not heard for so long; so many are known at most.
+/// A peer incarnation is dropped after this long without a heartbeat. At most `MAX_PEERS` are tracked.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(120);
 const MOST_VISITORS: usize = 4096;
-/// The longest that a reply waits for brokers.
+/// Maximum time that a reply is held while waiting for brokers to publish its metadata.
 const HELD_AT_MOST: Duration = Duration::from_millis(500);
-/// Entries of one message, in bytes.
+/// Maximum size of the entries in one message, in bytes.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// A snapshot that nobody has asked for in so long is let go.
+/// The cached snapshot is dropped after being unused for this long.
 const SNAPSHOT_KEPT: Duration = Duration::from_secs(10);
-/// A voter counts as up that was heard within this.
+/// A voter counts as alive if its last heartbeat is more recent than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
-/// Who is to get a vote has had all that was committed within so many milliseconds.
+/// A node can be added as a voter only if it was fully caught up within this many milliseconds.
 const CAUGHT_UP_WITHIN_MS: i64 = 5_000;
 
-/// See the module.
+/// Tracks each node's metadata progress, deduplicates its requests, and decides which metadata and replies to send to
+/// it.
 pub(super) struct Desk {
     io: Io,
-    /// By incarnation.
+    /// The known peers, by incarnation id.
     visitors: BTreeMap<Uuid, Visitor>,
     held: VecDeque<Held>,
     snapshot: Option<Snapshot>,
@@ -48,11 +51,11 @@ struct Visitor {
     heard: Instant,
     heard_ms: i64,
     caught_up_ms: i64,
-    /// Whether it was sent no metadata since its last beat.
+    /// True if no metadata has been sent to the peer since its last heartbeat.
     is_hungry: bool,
-    /// See [`Ask::oldest`].
+    /// The lowest request number that the peer still waits for; see [`ForwardedRequest::oldest`].
     oldest: u64,
-    /// Its requests in this term, with their replies once these have left.
+    /// The peer's requests in this term by number, each with its reply once sent. Used for deduplication.
     requests: BTreeMap<u64, Option<Message>>,
 }
 
@@ -92,12 +95,12 @@ impl Desk {
         }
     }
 
-    /// All processes that were heard lately.
+    /// Returns all peer incarnations that sent a heartbeat recently.
     pub(super) fn senders(&self) -> impl Iterator<Item = Sender> {
         self.visitors.values().map(|it| it.sender)
     }
 
-    /// The process of that node that was heard last.
+    /// Returns the incarnation of `node_id` that sent the most recent heartbeat.
     pub(super) fn last_of(&self, node_id: i32) -> Option<Sender> {
         self.newest(node_id).map(|it| it.sender)
     }
@@ -106,12 +109,14 @@ impl Desk {
         self.visitors.values().filter(|it| it.sender.node_id == node_id).max_by_key(|it| it.heard)
     }
 
-    /// What was asked in another term may never be decided.
+    /// Forgets requests that have no reply yet, since a term change may have dropped them. Their retries are then
+    /// handled as new.
     pub(super) fn on_new_term(&mut self) {
         self.visitors.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
     }
 
-    /// Has a request decided, unless it has come before. Gives the reply that its sender has missed.
+    /// Queues a request for the controller unless it is a duplicate. For a duplicate, returns the cached reply if there
+    /// is one.
     pub(super) fn on_ask(&mut self, from: Sender, ask: Ask, active: &mut Active) -> Option<Message> {
         let it = self.visitors.get_mut(&from.incarnation)?;
         it.oldest = it.oldest.max(ask.oldest);
@@ -130,7 +135,8 @@ impl Desk {
         None
     }
 
-    /// A vote for a node that does not follow, or one less among those that do, could leave the quorum without a majority.
+    /// Rejects voter changes that could leave the quorum without a live majority: adding a node that has not caught up,
+    /// or removing one while too few others are alive.
     fn check(&self, request: &ControllerRequest, image: &MetadataImage) -> Result<(), Refusal> {
         if let ControllerRequest::RemoveVoter(id, _) = request {
             let left: Vec<Uuid> =
@@ -140,7 +146,7 @@ impl Desk {
                 .iter()
                 .filter(|id| self.visitors.values().any(|it| it.beat.directory_id == **id && is_heard(it)))
                 .count();
-            let why = format!("Without node {id} no majority of the voters would be up.");
+            let why = format!("Removing node {id} would leave the quorum without a majority of live voters.");
             return (left.is_empty() || 2 * heard > left.len())
                 .then_some(())
                 .ok_or(Refusal::new(ErrorCode::RequestTimedOut, why));
@@ -149,15 +155,16 @@ impl Desk {
         let why = match self.newest(*id) {
             _ if image.voters.contains_key(id) => return Ok(()),
             Some(it) if it.beat.directory_id != voter.directory_id => {
-                format!("Node {id} has the directory {}, and not {}.", it.beat.directory_id, voter.directory_id)
+                format!("Node {id} has directory id {}, not {}.", it.beat.directory_id, voter.directory_id)
             }
             Some(it) if self.io.wall_clock_ms() - it.caught_up_ms < CAUGHT_UP_WITHIN_MS => return Ok(()),
-            _ => format!("Node {id} does not follow the metadata, or has not caught up yet."),
+            _ => format!("Node {id} is not replicating the metadata log, or has not caught up yet."),
         };
         Err(Refusal::new(ErrorCode::RequestTimedOut, why))
     }
 
-    /// Takes a reply that holds of the image with that offset.
+    /// Queues a reply that is based on the image at `offset`. If clients depend on that image, the reply waits until
+    /// all brokers have published it.
     pub(super) fn hold(&mut self, to: Asker, offset: i64, reply: ControllerReply) {
         let is_for_clients = !matches!(
             reply,
@@ -169,7 +176,7 @@ impl Desk {
         self.held.push_back(Held { to, offset, reply, until });
     }
 
-    /// The replies that may leave now.
+    /// Takes the replies whose image all unfenced brokers have published, or whose hold time has expired.
     pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {
         if self.held.is_empty() {
             return Vec::new();
@@ -189,7 +196,8 @@ impl Desk {
         VecDeque::into_iter(due).map(note).collect()
     }
 
-    /// The metadata that the quorum's leader is to send now: also before it is active, for which it may need who is behind.
+    /// Returns the entries or snapshot parts to send to lagging peers. The Raft leader calls this even before it is the
+    /// active controller, because it may need a lagging voter to get there.
     pub(super) fn feed(&mut self, active: &Active, log: &RaftLog) -> Vec<(Sender, Message)> {
         let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
         self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_KEPT);
@@ -212,7 +220,7 @@ impl Desk {
         messages
     }
 
-    /// What the active controller, the node `leader`, knows in that term.
+    /// Builds the DescribeQuorum result, as seen by the active controller `leader` in `term`.
     pub(super) fn describe(&self, image: &MetadataImage, leader: i32, term: u64) -> QuorumState {
         let state = |id, directory_id, is_voter| {
             let of_directory = self.visitors.values().filter(|it| it.beat.directory_id == directory_id);

@@ -1,6 +1,7 @@
-//! Requests to the controller, and its replies, as they travel between nodes.
+//! Wire encoding of controller requests and replies between nodes.
 //!
-//! A variant's number is never given to another, and a type never gets other fields: what is new is a new variant.
+//! For compatibility, a variant number is never reused and a type's fields never change. Extensions are added as new
+//! variants.
 
 use bytes::Bytes;
 

@@ -1,7 +1,10 @@
-//! A node's requests to the controller, wherever that is.
+//! Forwards a node's controller requests to the active controller.
 //!
-//! A request is sent again until it has a reply. One controller decides it once; its successor cannot know of it, and decides it
-//! again, as Kafka's does. The invariant: a reply is handed on when this node's clients see what it speaks of, unless that takes too long.
+//! A request is resent until it has a reply. One controller executes it only once, but after a failover the new
+//! controller executes it again, as in Kafka.
+//!
+//! Invariant: a reply is delivered only after this node has published the image that it is based on, unless that wait
+//! times out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +14,13 @@ use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, local};
 use crate::protocol::{ErrorCode, Refusal};
 
-/// A request is sent to the same controller again after so long.
+/// Interval at which an unanswered request is resent to the same controller.
 const AGAIN: Duration = Duration::from_secs(1);
-/// It is given up when no controller was heard for so long since it was asked, and after the longer time in any case.
+/// A request fails after this long without any contact with a controller, and after `REQUEST_TIMEOUT` in any case.
 const PATIENCE: Duration = Duration::from_secs(5);
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// The active controller, as a node has last heard of it.
+/// The active controller's id and term, and when its last heartbeat arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Heard {
     pub node_id: i32,
@@ -25,7 +28,7 @@ pub(super) struct Heard {
     pub at: Instant,
 }
 
-/// See the module.
+/// A node's outstanding controller requests, with their retry and timeout state.
 #[derive(Default)]
 pub(super) struct Forwarder {
     next_number: u64,
@@ -36,7 +39,7 @@ struct Open {
     request: ControllerRequest,
     reply_to: local::Sender<ControllerReply>,
     asked: Instant,
-    /// In which term it was last sent, and when.
+    /// The controller term and time of the last send.
     sent: Option<(u64, Instant)>,
     reply: Option<(i64, ControllerReply)>,
 }
@@ -59,7 +62,8 @@ impl Forwarder {
         self.open.is_empty()
     }
 
-    /// Hands on the replies that clients may have, who see the image with the offset `shown`. Gives what is to be sent to `controller`.
+    /// Delivers the replies covered by the image at offset `published`, and fails requests that have timed out. Returns
+    /// the requests to send or resend to `controller`.
     pub(super) fn turn(&mut self, now: Instant, controller: Option<Heard>, shown: i64) -> Vec<Ask> {
         let is_over = |_: &u64, open: &mut Open| {
             let last_news = controller.map_or(open.asked, |heard| heard.at.max(open.asked));
@@ -69,7 +73,8 @@ impl Forwarder {
         for (_, Open { request, reply_to, reply, .. }) in self.open.extract_if(.., is_over) {
             let late = || {
                 let why =
-                    "No controller has answered: is a majority of the quorum up? The change may be made all the same.";
+                    "No controller responded; check that a majority of the quorum is running. The change may \
+                     still take effect.";
                 request.refused(&Refusal::new(ErrorCode::RequestTimedOut, why))
             };
             reply_to.send(reply.map_or_else(late, |(_, reply)| reply));

@@ -1,8 +1,12 @@
-//! How the listed controllers found one cluster, and never two: rules F1 to F6 of the model `founding`.
+//! The bootstrap protocol, by which the listed controllers form exactly one cluster (rules F1 to F6 of the bootstrap
+//! model).
 //!
-//! Each sends all others its [`Hello`], again and again. The smallest id collects the directories of all, asks them all once more,
-//! and founds; whoever holds the founding offers it. Knows no files, clocks or connections: what a step says is to be stored must be
-//! durable before the next hello leaves, as the [`Identity`] is before the first (F0).
+//! Each node repeatedly sends a [`Hello`] to the others. The node with the lowest id, the initiator, collects all
+//! directory ids, confirms in a second round that every node is still empty, and creates the bootstrap record. Every
+//! node that has the record offers it to the others.
+//!
+//! The module does no I/O and reads no clock. The caller must make a returned record durable before sending the next
+//! hello, and the [`Identity`] before the first (F0).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,61 +14,62 @@ use crate::link::field::fields;
 use crate::metadata::random_id;
 use crate::protocol::Uuid;
 
-/// What a data directory says of itself from its first start on.
+/// The identity of a node's metadata directory, written at its first startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The node's id.
     pub node_id: i32,
-    /// Drawn when the directory was blank.
+    /// A random id generated when the directory was initialized.
     pub directory_id: Uuid,
-    /// The ids of the controllers that it was first started with, its own among them.
+    /// The node ids in `--controllers` at the first startup. Includes this node if it is an initial controller.
     pub list: BTreeSet<i32>,
 }
 fields!(Identity { node_id, directory_id, list });
 
-/// A cluster's beginning. A directory never holds a second one.
+/// The record that creates a cluster: its id and initial voters. A directory never accepts a second one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Founding {
     /// The cluster's id.
     pub cluster_id: Uuid,
-    /// The first voters: each listed node with its directory.
+    /// The initial voters: the directory id of each listed node, by node id.
     pub voters: BTreeMap<i32, Uuid>,
 }
 fields!(Founding { cluster_id, voters });
 
 impl Founding {
-    /// Whether that very directory has a part in it.
+    /// Returns true if `identity` is an initial voter, matching both node id and directory id.
     pub fn names(&self, identity: &Identity) -> bool {
         self.voters.get(&identity.node_id) == Some(&identity.directory_id)
     }
 }
 
-/// What a listed node tells another (F1).
+/// The bootstrap message that listed controllers exchange (bootstrap F1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// The sender's.
+    /// The sender's identity.
     pub identity: Identity,
-    /// What it holds, and so offers; `None` while it is blank.
+    /// The sender's bootstrap record, which it thereby offers. `None` while the sender is empty.
     pub founding: Option<Founding>,
-    /// What an offer to the sender has to come with.
+    /// The sender accepts an offered record only from a hello that echoes this nonce.
     pub nonce: u64,
-    /// The last nonce that it has from the receiver.
+    /// The last nonce that the sender received from the receiver.
     pub echo: Option<u64>,
-    /// From the founder the second round that it asks; from others the one that they answer.
+    /// The id of the confirmation round: requested by the initiator, echoed by the other nodes.
     pub round: Option<u64>,
 }
 fields!(Hello { identity, founding, nonce, echo, round });
 
-/// Why a founding is not complete, for an operator.
+/// The reason why bootstrap has not completed, for reporting to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wait {
-    /// These listed nodes have not been heard. If one never comes, all begin anew with a shorter list.
+    /// No hello has arrived from these listed nodes. If one will never start, all must start over with a shorter list.
     Unheard(Vec<i32>),
-    /// That node was started with another list.
+    /// This node was started with a different controller list.
     OtherList(i32, BTreeSet<i32>),
-    /// The cluster was founded with another directory of this node, and this one joins without a vote (F5).
+    /// The cluster was bootstrapped with a different directory of this node, so this one joins as a non-voter
+    /// (bootstrap F5).
     FoundedWithout(Founding),
-    /// All are there, and it is under way.
+    /// All listed nodes are reachable and bootstrap is in progress.
     Round,
 }
 
@@ -73,49 +78,51 @@ impl std::fmt::Display for Wait {
         match self {
             Wait::Unheard(nodes) => write!(
                 f,
-                "the cluster is not founded before the nodes {nodes:?} are heard; if one never comes, empty the data directories of \
-                 all, and start them with a shorter list of controllers"
+                "cluster bootstrap is waiting for nodes {nodes:?}; if one of them will never start, empty \
+                 the data directories of all nodes and restart them with a shorter --controllers list"
             ),
             Wait::OtherList(node, list) => {
-                write!(f, "the cluster is not founded, for node {node} has the controllers {list:?}; all need the same")
+                write!(f, "cluster bootstrap is blocked because node {node} lists the controllers {list:?}; all nodes \
+                     need the same --controllers")
             }
             Wait::FoundedWithout(founding) => write!(
                 f,
-                "cluster {} was founded with another data directory of this node, and this one joins without a vote; if its disk is only not mounted, stop it and mount that",
+                "cluster {} was bootstrapped with a different data directory for this node, so it joins as a \
+                 non-voter; if the original disk is just not mounted, stop the node and mount it",
                 founding.cluster_id
             ),
-            Wait::Round => write!(f, "the cluster is being founded"),
+            Wait::Round => write!(f, "cluster bootstrap is in progress"),
         }
     }
 }
 
-/// One listed node's part.
+/// The bootstrap state machine of one listed controller.
 #[derive(Debug)]
 pub struct Founder {
     identity: Identity,
     holds: Option<Founding>,
     nonce: u64,
-    /// The last hello of each other listed node; it may be of any time.
+    /// The last hello received from each other listed node. It may be arbitrarily old.
     heard: BTreeMap<i32, Hello>,
-    /// The second round that it asks as the founder, or has last answered.
+    /// The confirmation round that this node is running as the initiator, or last responded to.
     round: Option<u64>,
-    /// Who has answered the round that it asks.
+    /// On the initiator, the nodes that have confirmed the current round.
     confirmed: BTreeSet<i32>,
 }
 
 impl Founder {
-    /// At a start, with what the directory holds.
+    /// Creates the state machine at startup, from the stored identity and bootstrap record, if any.
     pub fn new(identity: Identity, holds: Option<Founding>, random: &mut dyn FnMut() -> u64) -> Founder {
-        assert!(identity.list.contains(&identity.node_id), "only listed nodes found");
+        assert!(identity.list.contains(&identity.node_id), "only a node listed in --controllers may take part in bootstrap");
         Founder { identity, holds, nonce: random(), heard: BTreeMap::new(), round: None, confirmed: BTreeSet::new() }
     }
 
-    /// What it holds: then its Raft starts, with these voters (F4).
+    /// Returns the bootstrap record, if this node has one. Raft then starts with its voters (bootstrap F4).
     pub fn founding(&self) -> Option<&Founding> {
         self.holds.as_ref()
     }
 
-    /// What it has to tell that node now.
+    /// Returns the hello to send to node `to`.
     pub fn hello(&self, to: i32) -> Hello {
         let echo = self.heard.get(&to).map(|hello| hello.nonce);
         Hello {
@@ -127,7 +134,8 @@ impl Founder {
         }
     }
 
-    /// Takes a hello. Gives the founding that it holds from now on, which is to be stored.
+    /// Handles a hello. If this node thereby creates or accepts a bootstrap record, returns it for the caller to
+    /// persist.
     pub fn on_hello(&mut self, hello: Hello, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         let from = hello.identity.node_id;
         if from == self.identity.node_id || !self.identity.list.contains(&from) {
@@ -165,7 +173,8 @@ impl Founder {
             }
             None => {
                 if self.is_founder(from) && hello.round.is_some() && hello.round != self.round {
-                    // F3: it says that it is blank, so that no offer from before may count any more.
+                    // Bootstrap F3: this node is confirming that it is empty, so a new nonce must invalidate all
+                    // earlier offers.
                     self.round = hello.round;
                     if planted!(LateOffer) {
                         return None;
@@ -177,7 +186,8 @@ impl Founder {
         }
     }
 
-    /// F2: founds if it is the founder, and all were blank at one time. To be called at a start too: a list of one hears no hello.
+    /// Creates the bootstrap record if this node is the initiator and all listed nodes were empty at the same moment
+    /// (bootstrap F2). Call it at startup too, since a sole controller receives no hellos.
     pub fn found(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         let is_blank = |hello: &&Hello| hello.founding.is_none() && self.has_same_list(hello);
         let mut others = self.identity.list.len() - 1;
@@ -188,7 +198,8 @@ impl Founder {
         if self.holds.is_some() || !self.is_founder(self.identity.node_id) || !knows_all {
             return None;
         }
-        // Drawn after all directories are known: each that answers it was blank now.
+        // The round id is generated after all directories are known, so every node that echoes it was still empty at
+        // this moment.
         self.round.get_or_insert_with(&mut *random);
         let mut needs_confirmations = self.confirmed.len() < others;
         if planted!(StaleHello) {
@@ -202,7 +213,8 @@ impl Founder {
         Some(self.hold(Founding { cluster_id: random_id(random), voters }, random))
     }
 
-    /// F3.
+    /// Accepts an offered record if it lists this directory, no peer has a different one, and the offer echoes the
+    /// current nonce (bootstrap F3).
     fn accept(&mut self, offered: Founding, echo: Option<u64>, random: &mut dyn FnMut() -> u64) -> Option<&Founding> {
         assert!(self.holds.is_none(), "a bootstrapped node must not accept a second bootstrap offer");
         let mut is_named = self.is_named_in(&offered);
@@ -213,7 +225,7 @@ impl Founder {
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.hold(offered, random))
     }
 
-    /// With a new nonce, so that what echoes it is from after the founding.
+    /// Stores the record and changes the nonce, so that any hello echoing the new nonce is known to be more recent.
     fn hold(&mut self, founding: Founding, random: &mut dyn FnMut() -> u64) -> &Founding {
         self.nonce = random();
         self.holds.insert(founding)
@@ -239,7 +251,7 @@ impl Founder {
         self.identity.list.iter().copied().filter(is_unheard).collect()
     }
 
-    /// What it waits for; `None` if it holds a founding.
+    /// Returns the reason why bootstrap is incomplete, or `None` if this node has a bootstrap record.
     pub fn waits_for(&self) -> Option<Wait> {
         let foundings = self.heard.values().filter(|hello| self.has_same_list(hello)).flat_map(|hello| &hello.founding);
         let without = foundings.into_iter().find(|founding| !self.is_named_in(founding));
@@ -254,8 +266,9 @@ impl Founder {
         }
     }
 
-    /// F6: whether the founding that it holds can never have a majority, so that an operator may have it abandoned: if the own Raft
-    /// log has no entry, and under a new directory id. Only a hello that echoes this process's nonce tells what a node has now.
+    /// Returns true if too few of the record's directories remain to ever form a majority. An operator may then abort
+    /// the bootstrap, which needs an empty Raft log and assigns a new directory id (bootstrap F6). Only hellos that
+    /// echo the current nonce count as evidence.
     pub fn is_doomed(&self) -> bool {
         let Some(founding) = &self.holds else { return false };
         let is_lost = |hello: &&Hello| {

@@ -1,8 +1,8 @@
-//! The metadata core of a node of a cluster: it founds the cluster or joins it, follows the metadata, votes if it is a voter, and keeps
-//! its broker registered.
+//! A node's membership in the controller quorum. The member bootstraps or joins the cluster, replicates the metadata,
+//! votes if it is a voter, and keeps its broker registered.
 //!
-//! Three tasks. One goes round ([`super::round`]) and may wait for the disk. The others never do: one sends the node's beats, the other
-//! its requests to the controller ([`super::forwarder`]).
+//! It consists of three tasks. The event loop ([`super::event_loop`]) may wait for the disk. The other two never do:
+//! one sends the node's heartbeats, and one forwards its controller requests ([`super::forwarder`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,34 +34,37 @@ use crate::metadata::brokers::Broker;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
 
-/// Between two beats while the broker waits for its registration; and between two looks at open requests.
+/// Heartbeat interval while the broker is waiting to be registered, and poll interval for outstanding controller
+/// requests.
 const SOON: Duration = Duration::from_millis(50);
-/// What comes while so much is unread is dropped: all of it is sent again.
+/// Incoming messages are dropped while this many bytes are queued for the event loop. Senders retransmit them.
 const UNREAD_BYTES: usize = 32 << 20;
 const UNREAD_EVENTS: usize = 10_000;
-/// More leases than these do not wait for their images: the next beat brings another.
+/// Maximum number of leases queued until their image is published. Further ones are dropped, since the next heartbeat
+/// yields another.
 const WAITING_LEASES: usize = 16;
 
-/// What a member is started with.
+/// Configuration of a quorum member.
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
-    /// Where its log is.
+    /// The metadata log directory.
     pub directory: PathBuf,
-    /// The controllers that found the cluster, as `HOST:PORT`. Afterwards these are hints where to find it (F7).
+    /// The initial controllers, as `HOST:PORT` by node id. After bootstrap the list is only an address hint (bootstrap
+    /// F7).
     pub controllers: BTreeMap<i32, String>,
-    /// Where it listens for other nodes.
+    /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
-    /// How it knows them.
+    /// How this node authenticates other nodes.
     pub trust: Trust,
-    /// Its static settings, with its id.
+    /// The node's static settings, including its id.
     pub settings: Arc<Settings>,
-    /// Those of the cluster.
+    /// The cluster's heartbeat interval and lease duration.
     pub timing: Timing,
-    /// What it allows as the controller.
+    /// The limits on partition count and config size that this node enforces as the active controller.
     pub bounds: Bounds,
-    /// Connections that have not shown yet whose they are.
+    /// Maximum number of connections on the cluster listener that have not authenticated yet.
     pub most_strangers: usize,
-    /// Growth of the log after which a snapshot takes its place, in bytes; `None` for the usual one.
+    /// The metadata log is replaced by a snapshot after growing by this many bytes. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
 }
 
@@ -71,80 +74,81 @@ impl MemberConfig {
     }
 }
 
-/// Who a node is, once it has a cluster.
+/// A node's identity once it has bootstrapped or joined a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// What its frames say.
+    /// The identity that this node puts on its outgoing frames.
     pub sender: Sender,
-    /// The id of the data directory with its metadata log.
+    /// The id of the data directory that holds the metadata log.
     pub directory_id: Uuid,
-    /// The processes that this has had: the last one that was registered, and all since.
+    /// The incarnations that have run on this directory: the last registered one and all later ones.
     incarnations: Vec<Uuid>,
 }
 
-/// What a member has for the shards of its node.
+/// An event that the quorum member passes to its node's shards.
 pub enum News {
-    /// Until when they may take themselves for alive.
+    /// The controller has extended the broker's lease.
     Lease(Lease),
-    /// Its disk takes no metadata, and the other voters have gone on without it. It is said again while that lasts.
+    /// This node cannot write its metadata log, and the other voters have committed newer entries. Repeated while that
+    /// lasts.
     LeftBehind,
-    /// A connection from a shard of another node.
+    /// An incoming connection from a shard of another node.
     Stream(Sender, Route, Stream),
 }
 
 type Listener = Box<dyn Fn(News)>;
 
-/// A core's handle to its member.
+/// The metadata core's handle to the node's quorum member.
 #[derive(Default)]
 pub struct Member {
     joined: RefCell<Option<Joined>>,
     image: RefCell<Arc<MetadataImage>>,
-    /// What has changed since the last image that was taken; `None` while nobody takes any.
+    /// Changes since the last image was taken for publishing. `None` until publishing begins.
     delta: RefCell<Option<MetadataDelta>>,
-    /// The offset of the image that clients see, likewise.
+    /// Offset of the image visible to clients. `None` until publishing begins.
     shown: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
-    /// See [`Beat::stored`].
+    /// Index of the last committed entry in the local log; see [`NodeHeartbeat::stored`].
     pub(super) stored: Cell<u64>,
-    /// Rings when it has joined, has a new image, or hears the controller.
+    /// Notified when the node joins, has a new image, or receives a controller heartbeat.
     changed: Bell,
     listener: RefCell<Option<Listener>>,
 
     pub(super) round_began: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
     unread_bytes: Cell<usize>,
-    /// Rings when something has come for the round.
+    /// Notified when an event is queued for the event loop.
     pub(super) bell: Bell,
 
     registration: RefCell<Option<Registration>>,
     is_ready: Cell<bool>,
     is_stopping: Cell<bool>,
     has_had_lease: Cell<bool>,
-    /// Those that wait until the shards have the image with that offset.
+    /// Leases waiting until the image at the given offset has been published to the shards.
     leases: RefCell<VecDeque<(i64, Lease)>>,
-    /// See [`Beat::receiving`].
+    /// Progress of the snapshot being received; see [`NodeHeartbeat::receiving`].
     receiving: Cell<Option<(u64, u32)>>,
-    /// The last nonce of each voter.
+    /// The last nonce received from each voter, to echo in heartbeats.
     nonces: RefCell<BTreeMap<i32, u64>>,
-    /// Rings when a beat is not to wait for its time.
+    /// Notified to send a heartbeat immediately.
     beat_bell: Bell,
 
     controller: Cell<Option<Heard>>,
-    /// The offset of the image that it had then.
+    /// The active controller's metadata offset, as of its last heartbeat.
     committed: Cell<i64>,
-    /// The last entry that a message of Raft has called committed, read or not.
+    /// The highest commit index in any received Raft message, even one that the event loop has not processed.
     committed_by_raft: Cell<u64>,
-    /// The voters as another node has told them, with the offset of its image.
+    /// Voter addresses reported by another node, with the metadata offset at which they were current.
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
     forward_bell: Bell,
 }
 
 impl Member {
-    /// Takes part in the cluster until it cannot any more.
+    /// Runs the quorum member. Returns only on a fatal error.
     ///
     /// # Errors
-    /// Why not, as a sentence for the operator. The process has to end.
+    /// A message for the operator. The process must then exit.
     pub async fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> io::Result<()> {
         let (mut log, lone) = RaftLog::open(&io, &config.directory).await?;
         if let Some(image) = lone {
@@ -178,44 +182,47 @@ impl Member {
         or(take_part, self.forward(&io, &peers)).await
     }
 
-    /// Completes when it has a cluster.
+    /// Waits until the node has bootstrapped or joined a cluster.
     pub async fn joined(&self) -> Joined {
         self.changed.until(|| self.joined.borrow().clone()).await
     }
 
-    /// What it has applied; all of it is committed.
+    /// Returns the latest applied metadata image, all of which is committed.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
     }
 
-    /// Whether it takes itself for the active controller.
+    /// Returns true if this node believes that it is the active controller.
     pub fn is_active(&self) -> bool {
         self.is_active.get()
     }
 
-    /// How many entries that it knows to be committed its clients do not see yet.
+    /// Returns the number of entries known to be committed but not yet visible to this node's clients.
     pub(crate) fn lag(&self) -> i64 {
         (self.committed.get().max(self.image().offset) - self.shown()).max(0)
     }
 
-    /// When it has last heard the active controller.
+    /// Returns when the last heartbeat from the active controller arrived, if any has.
     pub(crate) fn controller_heard(&self) -> Option<Instant> {
         self.controller.get().map(|heard| heard.at)
     }
 
-    /// Asks the controller, wherever that is. The reply is REQUEST_TIMED_OUT if none has answered; the change may be made all the same.
+    /// Sends a request to the active controller. The reply is `REQUEST_TIMED_OUT` if none responds; the change may
+    /// still take effect.
     pub fn ask(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
         self.forward_bell.ring();
         self.forwarder.borrow_mut().ask(io.now(), request)
     }
 
-    /// Gives an image that is as new as a controller's has been since the start, and has the cluster's first records.
+    /// Waits until this node has applied everything that an active controller reported as committed, including the
+    /// cluster's initial records. Returns that image.
     pub(crate) async fn caught_up(&self) -> Arc<MetadataImage> {
         let is_new = |image: &Arc<MetadataImage>| image.offset >= self.committed.get() && !image.cluster_id.is_empty();
         self.changed.until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
     }
 
-    /// Registers the node's broker, fenced. Gives an image with that: it has all that any process of this node has known.
+    /// Registers this node's broker, initially fenced. Returns an image with the registration, which is newer than any
+    /// that an earlier incarnation saw.
     pub async fn register(&self, broker: Broker, doubts: Doubts, is_disk_replaced: bool) -> Arc<MetadataImage> {
         let Joined { sender, directory_id, incarnations } = self.joined().await;
         let broker = Broker { id: sender.node_id, incarnation: sender.incarnation, ..broker };
@@ -225,7 +232,8 @@ impl Member {
         self.changed.until(|| self.is_registered().then(|| self.image())).await
     }
 
-    /// From now on [`Member::next_image`] tells what differs from the present image, and replies wait for [`Member::on_shown`].
+    /// Starts publishing and returns the current image. From now on [`Member::next_image`] reports changes, and
+    /// controller replies wait for [`Member::on_published`].
     pub(crate) fn begin_to_publish(&self) -> Arc<MetadataImage> {
         assert!(self.shown.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
@@ -233,13 +241,13 @@ impl Member {
         self.image()
     }
 
-    /// The newest image, once clients see an older one.
+    /// Waits for an image newer than the published one, and returns it with its delta.
     pub(crate) async fn next_image(&self) -> NewImage {
         let image = self.changed.until(|| Some(self.image()).filter(|image| image.offset > self.shown())).await;
-        (image, Arc::new(self.delta.replace(Some(MetadataDelta::default())).expect("it has begun to publish")))
+        (image, Arc::new(self.delta.replace(Some(MetadataDelta::default())).expect("start_publishing must be called before next_image")))
     }
 
-    /// Clients see the image with that offset.
+    /// Records that the image at `offset` is now visible to clients.
     pub(crate) fn on_shown(&self, offset: i64) {
         assert!(
             offset > self.shown(),
@@ -252,19 +260,19 @@ impl Member {
         self.ring_all();
     }
 
-    /// From now on shards are told.
+    /// Installs the callback that receives events for the shards.
     pub(crate) fn tell(&self, listener: impl Fn(News) + 'static) {
         self.listener.replace(Some(Box::new(listener)));
     }
 
-    /// The broker has opened its logs. Completes when its clients see it unfenced.
+    /// Reports that the broker has opened its logs, and waits until the published metadata shows it as unfenced.
     pub async fn be_ready(&self) {
         self.is_ready.set(true);
         self.beat_bell.ring();
         self.changed.until(|| (self.has_had_lease.get() && self.shown() >= self.image().offset).then_some(())).await;
     }
 
-    /// The broker is about to stop. Completes when others lead what they can.
+    /// Starts a controlled shutdown, and waits until the broker is fenced and leads no partition.
     pub async fn hand_over(&self) {
         self.is_stopping.set(true);
         self.beat_bell.ring();
@@ -290,12 +298,12 @@ impl Member {
         own.is_some_and(|own| self.image().incarnation(own.node_id) == Some(own.incarnation))
     }
 
-    /// The active controller, as it has last heard it.
+    /// Returns the last known active controller.
     pub(super) fn controller(&self) -> Option<Heard> {
         self.controller.get()
     }
 
-    /// The round has a newer image.
+    /// Installs a newer image from the event loop and wakes the tasks waiting for it.
     pub(super) fn set_image(&self, image: Arc<MetadataImage>, delta: MetadataDelta) {
         assert!(self.joined.borrow().is_some(), "a node must join a cluster before applying metadata");
         let (old, new) = (self.image().offset, image.offset);
@@ -363,7 +371,8 @@ impl Member {
         self.pass_on_leases();
     }
 
-    /// A lease holds of the image that the controller had: the broker may have been fenced, and lost its partitions, just before.
+    /// Passes on each lease once the controller's image of that time is published. The broker may have been fenced and
+    /// lost its partitions just before the lease was granted.
     fn pass_on_leases(&self) {
         let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.shown());
         while let Some((_, lease)) = next() {
@@ -377,7 +386,8 @@ impl Member {
         self.events.take()
     }
 
-    /// Sends each voter the node's beats, and the broker's registration until it has applied that.
+    /// Task that sends heartbeats to every voter, along with the broker's registration until that appears in the
+    /// metadata.
     async fn beat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
         let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
@@ -385,11 +395,13 @@ impl Member {
             let (seen, image, is_registered) = (self.beat_bell.rings(), self.image(), self.is_registered());
             if was_registered && !is_registered {
                 let why =
-                    format!("this process is broker {broker} no more: another one has that id, or it was unregistered");
+                    format!("this process is no longer registered as broker {broker}: another process has taken that \
+                         id, or the broker was unregistered");
                 return Err(io::Error::other(why));
             }
             was_registered = is_registered;
-            // One that cannot write applies nothing any more: it is to be fenced, and given no partition to lead.
+            // A node stuck on its disk applies no metadata. Stop sending heartbeats, so that it is fenced and given no
+            // partitions to lead.
             let is_stuck = io.now().since(self.round_began.get()) > config.timing.lease;
             self.is_active.update(|is_active| is_active && !is_stuck);
             if is_stuck && self.committed_by_raft.get() as i64 > image.offset {
@@ -438,33 +450,35 @@ impl Member {
     }
 }
 
-/// Makes the log of a broker that was alone that of a cluster with one voter, all at once.
+/// Atomically converts a single-node metadata log into the Raft log of a cluster with one voter.
 async fn convert(io: &Io, log: &mut RaftLog, image: &MetadataImage, config: &MemberConfig) -> io::Result<()> {
     let (node_id, directory) = (config.settings.node_id, config.directory.display());
     if !config.lists_itself_alone() {
         return Err(io::Error::other(format!(
-            "{directory} is that of a broker that was alone; start it with --controllers {node_id}@HOST:PORT and no others, which \
-             get their votes afterwards, or empty it to join another cluster"
+            "{directory} holds single-node data. To convert it, start with only --controllers \
+             {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new voter. To join \
+             another cluster, empty the directory"
         )));
     }
-    let cluster_id = image.cluster_id.parse().map_err(|_| io::Error::other(format!("{directory} names no cluster")))?;
+    let cluster_id = image.cluster_id.parse().map_err(|_| io::Error::other(format!("{directory} does not contain a valid cluster id")))?;
     let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), list: [node_id].into() };
     let founding = Founding { cluster_id, voters: [(node_id, identity.directory_id)].into() };
     log.begin_with(identity, founding, image).await?;
-    tracing::info!("this broker was alone, and is the one voter of a cluster from now on");
+    tracing::info!("converted this single-node broker into a cluster with itself as the only voter");
     Ok(())
 }
 
-/// Rule F0: what the directory says of itself, which is durable before anything is sent.
+/// Loads and checks the directory's identity, or creates it (bootstrap F0: it is durable before anything is sent).
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();
     let refusal = match log.kept().identity.clone() {
         Some(kept) if kept.node_id != node_id => {
-            format!("{directory} is that of node {}, and this is node {node_id}", kept.node_id)
+            format!("{directory} belongs to node {}, but this is node {node_id}", kept.node_id)
         }
         Some(kept) if kept.list != list && log.kept().founding.is_none() => format!(
-            "{directory} was begun with the controllers {:?}, and these are {list:?}; empty it on every node to begin anew",
+            "{directory} was initialized with the controllers {:?}, but --controllers now lists {list:?}; to \
+             change the list before bootstrap completes, empty this directory on every node",
             kept.list
         ),
         Some(kept) => return Ok(kept),

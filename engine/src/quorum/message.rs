@@ -1,4 +1,4 @@
-//! What the metadata cores of nodes send each other.
+//! Messages between the metadata cores of different nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,33 +13,35 @@ use crate::io::Instant;
 use crate::link::field::{fields, variants};
 use crate::protocol::Uuid;
 
-/// The body of a frame. All but a hello and a welcome count only within one cluster.
+/// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Message {
-    /// To listed controllers, from each other and from blank nodes.
+    /// A bootstrap message to the listed controllers, from each other and from empty nodes.
     Hello(Hello),
-    /// To a blank node that has no part in the founding of a cluster that runs; and to a node of an older cluster epoch. With all of
-    /// these epochs but the first.
+    /// Tells a node which running cluster to join: its bootstrap record and all cluster epochs after the first. Sent to
+    /// an empty node that is not an initial voter, and to a node in an older cluster epoch.
     Welcome(Founding, Vec<u32>),
-    /// Between voters. With the greatest [`Beat::stored`] that the sender has had from the receiver's directory.
+    /// A Raft message between voters, with the highest [`NodeHeartbeat::stored`] that the receiver's directory has
+    /// reported to the sender.
     Raft(raft::eraftpb::Message, u64),
-    /// From every node to each voter.
+    /// A heartbeat, sent by every node to each voter.
     Beat(Beat),
-    /// From the active controller.
+    /// A heartbeat from the active controller.
     Word(Word),
-    /// From a broker to the active controller, with its nonce.
+    /// A broker's registration request, with the controller's nonce echoed.
     Register(Box<Registration>, u64),
-    /// Why a broker is not registered: from the active controller, or from another voter to who has the controller's id.
+    /// The reason why a broker is not registered. Sent by the active controller, or by another voter if the broker has
+    /// the same node id as the controller.
     NotRegistered(String),
-    /// From the active controller to who has no vote: committed entries from that index on, each with its term.
+    /// Committed entries for a non-voter: the index of the first, then each entry's term and data.
     Entries(u64, Vec<(u64, Bytes)>),
-    /// From the active controller to who is behind the entries that it has.
+    /// Part of a snapshot, for a node that is behind the controller's retained entries.
     Snapshot(SnapshotPart),
-    /// To the active controller.
+    /// A request forwarded to the active controller.
     Ask(Ask),
-    /// Its reply to the request of that number, which holds of the image with that offset.
+    /// The controller's reply, with the request number and the metadata offset that it is based on.
     Reply(u64, i64, ControllerReply),
-    /// To a node that is behind: the voters as of that offset, with their addresses.
+    /// The voters' addresses as of the given metadata offset, for a node that is behind.
     Voters(i64, BTreeMap<i32, String>),
 }
 variants!(Message {
@@ -57,71 +59,71 @@ variants!(Message {
     12 => Voters(offset, addresses),
 });
 
-/// A node lives, and has come so far.
+/// A node's periodic report to the voters of its liveness and metadata progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Beat {
-    /// When it left.
+    /// When the heartbeat was sent, on the sender's clock.
     pub sent: Instant,
-    /// The data directory with the node's metadata log.
+    /// The id of the data directory that holds the node's metadata log.
     pub directory_id: Uuid,
-    /// Whether its newest image names it as a voter: else Raft may not reach it.
+    /// True if the node's latest image lists it as a voter. Otherwise it needs entries sent outside of Raft.
     pub has_vote: bool,
-    /// The last entry that it knows to be committed, of those in its own log: it never has fewer again.
+    /// Index of the last committed entry in the node's own log. That log never becomes shorter than this.
     pub stored: u64,
-    /// The offset of its newest image.
+    /// Offset of the node's latest applied image.
     pub applied: i64,
-    /// That of the one which its clients see.
+    /// Offset of the image visible to the node's clients.
     pub shown: i64,
-    /// The index of the snapshot that it is receiving, and how many parts it has.
+    /// The log index of the snapshot being received, and the number of parts received so far.
     pub receiving: Option<(u64, u32)>,
-    /// Its broker's, if it has one.
+    /// The broker heartbeat, if the node has a registered broker.
     pub heartbeat: Option<Heartbeat>,
 }
 fields!(Beat { sent, directory_id, has_vote, stored, applied, shown, receiving, heartbeat });
 
-/// The sender is the active controller.
+/// A message by which the active controller announces itself and responds to node heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Word {
-    /// In this term.
+    /// The Raft term in which the sender is the active controller.
     pub term: u64,
-    /// The offset of its image.
+    /// Offset of the controller's current metadata image.
     pub committed: i64,
-    /// What brokers are to echo.
+    /// A value that brokers echo in heartbeats, proving that they were alive after it was issued.
     pub nonce: u64,
-    /// To a broker that is not fenced.
+    /// A lease extension. Present only in a response to an unfenced broker.
     pub lease: Option<Lease>,
 }
 fields!(Word { term, committed, nonce, lease });
 
-/// What a broker counts its lease from.
+/// The values from which a broker computes when its lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// When the heartbeat left that is answered.
+    /// When the broker sent the acknowledged heartbeat, on its own clock.
     pub sent: Instant,
-    /// For how long the controller had not heard from a majority then.
+    /// How long the controller had gone without hearing from a majority of voters. The lease is shortened by this.
     pub unconfirmed: Duration,
 }
 fields!(Lease { sent, unconfirmed });
 
-/// Some of the records that make an image.
+/// One chunk of the records of a metadata snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SnapshotPart {
-    /// The image's last entry, and the term of that.
+    /// Index of the last log entry that the snapshot covers. `term` is that entry's term.
     pub index: u64,
     pub term: u64,
-    /// Which part it is, of how many.
+    /// Zero-based index of this part, out of `count`.
     pub number: u32,
     pub count: u32,
     pub records: Bytes,
 }
 fields!(SnapshotPart { index, term, number, count, records });
 
-/// A request, which may come more than once.
+/// A request forwarded to the controller. It may be delivered more than once.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Ask {
-    /// Grows with each request of a process.
+    /// Sequence number of the request within the sending incarnation, for deduplication.
     pub number: u64,
-    /// That process waits for none below.
+    /// The lowest request number that the sender still waits for. Cached replies below it can be dropped.
     pub oldest: u64,
     pub request: ControllerRequest,
 }

@@ -1,10 +1,10 @@
-//! The metadata core's task: requests to the controller in, durable records, images out.
+//! Runs the controller on the metadata core: turns controller requests into durable metadata records and new images.
 //!
-//! The invariant: an image is shown, and a reply given, only when all records up to it are durable in the
-//! metadata log. One voter so far: durable here is committed. Knows no cores: whoever asked publishes the image
-//! to all of them before the replies go out.
+//! In single-node mode this is [`SingleNodeController`], where a record is committed as soon as it is durable. In a
+//! cluster, [`member`] does the same with Raft. The caller must publish a new image to all cores before sending the
+//! replies.
 //!
-//! That is [`Quorum`], which a broker runs that is alone. [`member`] does the same among several nodes, by Raft.
+//! Invariant: an image is published, and a reply sent, only when all records up to it are durable in the metadata log.
 
 mod active;
 mod desk;
@@ -35,65 +35,65 @@ use storage::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogErro
 
 pub(crate) use storage::raft_log::committed_records;
 
-/// The directory of the metadata log in the data directory. No topic can have such a name.
+/// Name of the metadata log's directory within a data directory. No topic can have this name.
 pub(crate) const METADATA_DIRECTORY: &str = "@metadata";
-/// Most requests that share one append.
+/// Maximum number of controller requests that share one metadata log append.
 pub(crate) const MAX_REQUESTS_PER_COMMIT: usize = 1024;
 
-/// The term of the one voter.
+/// The term written to the metadata log in single-node mode.
 const TERM: i32 = 0;
-/// Bytes of records after which a frame of a snapshot is full.
+/// Target size of one frame of a metadata snapshot, in bytes.
 const SNAPSHOT_FRAME_BYTES: usize = 1 << 20;
 
-/// Why the metadata cannot be opened.
+/// An error opening the single-node metadata log.
 #[derive(Debug, Error)]
 pub(crate) enum QuorumError {
-    /// The log.
+    /// The metadata log files could not be opened or read.
     #[error(transparent)]
     Log(#[from] MetadataLogError),
-    /// What the log holds is no record.
-    #[error("the metadata log holds {0}")]
+    /// The log contains a record that cannot be decoded.
+    #[error("the metadata log contains {0}")]
     Record(#[from] RecordError),
-    /// What the log holds does not fit together.
-    #[error("the metadata log holds {0}")]
+    /// The log contains a record that is inconsistent with earlier ones.
+    #[error("the metadata log contains {0}")]
     Apply(#[from] ApplyError),
-    /// A batch holds another number of records than it says.
-    #[error("the metadata log holds a batch at index {index} that says {count} records and has {found}")]
+    /// A batch's record count does not match its header.
+    #[error("the metadata log batch at index {index} declares {count} records but contains {found}")]
     Count {
         /// The batch's first index.
         index: i64,
-        /// What it says.
+        /// The record count in the batch header.
         count: u32,
-        /// What it has.
+        /// The number of records decoded.
         found: usize,
     },
-    /// It is not alone.
-    #[error("{0} is that of a node of a cluster; start it with --controllers")]
+    /// The log in this directory was written in cluster mode.
+    #[error("{0} belongs to a node of a cluster; start it with --controllers")]
     OfCluster(PathBuf),
-    /// The cluster could not be founded.
+    /// The initial records of a new cluster could not be written.
     #[error("{path}: {source}")]
     Found {
-        /// The log's directory.
+        /// The metadata log directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// The owner of controller and metadata log. One task of one core has it.
+/// The controller and metadata log of a single-node broker. Owned by one task on the metadata core.
 pub(crate) struct Quorum {
     io: Io,
     controller: Controller,
     log: MetadataLog,
-    /// What has changed since the last image that was given out.
+    /// Changes since the last image was returned for publishing.
     delta: MetadataDelta,
 }
 
 impl Quorum {
-    /// Opens the metadata of `data_dir`, or founds a new cluster if there is none.
+    /// Opens and replays the metadata log in `data_dir`, or bootstraps a new cluster if there is none.
     ///
     /// # Errors
-    /// A sentence for the operator.
+    /// If the log is unreadable, unwritable, invalid or from cluster mode. The message is meant for the operator.
     pub(crate) async fn open(io: Io, data_dir: &Path, settings: Arc<Settings>) -> Result<Quorum, QuorumError> {
         let path = data_dir.join(METADATA_DIRECTORY);
         let (log, recovered) = MetadataLog::open(&io, &path).await?;
@@ -113,7 +113,7 @@ impl Quorum {
         Ok(quorum)
     }
 
-    /// See [`Controller::bound`].
+    /// Sets the limits on partition count and config size; see [`Controller::bound`].
     pub(crate) fn bound(&mut self, most: Bounds) {
         self.controller.bound(most);
     }
@@ -127,31 +127,31 @@ impl Quorum {
         self.commit(draft).await
     }
 
-    /// The newest image; all of it is durable.
+    /// Returns the latest metadata image, all of which is durable.
     pub(crate) fn image(&self) -> Arc<MetadataImage> {
         self.controller.image().clone()
     }
 
-    /// Whether the log takes no more: only a restart can tell what is on disk. The node should stop.
+    /// Returns true if the metadata log has failed and accepts no more writes. The node should stop, since only a
+    /// restart can determine what is on disk.
     pub(crate) fn has_failed(&self) -> bool {
         self.log.has_failed()
     }
 
-    /// Whether the log's files still have their names.
+    /// Returns false if the metadata log's files were deleted externally.
     pub(crate) fn is_there(&self) -> bool {
         self.log.is_there()
     }
 
-    /// Decides one request. The image, if a new one was made, is to be in force on every core before the reply
-    /// goes out.
+    /// Handles one request. A new image, if any, must be applied on every core before the reply is sent.
     #[cfg(test)]
     pub(crate) async fn handle(&mut self, request: ControllerRequest) -> (ControllerReply, Option<NewImage>) {
         let (mut replies, image) = self.handle_all(vec![request]).await;
-        (replies.pop().expect("one reply for one request"), image)
+        (replies.pop().expect("one request must yield one reply"), image)
     }
 
-    /// Decides requests in their order, each on what those before it leave, with as few appends as they fit in.
-    /// One reply for each.
+    /// Handles requests in order, each seeing the effects of the earlier ones, with as few log appends as possible.
+    /// Returns one reply per request, and the new image if anything changed.
     pub(crate) async fn handle_all(
         &mut self,
         requests: Vec<ControllerRequest>,
@@ -162,14 +162,14 @@ impl Quorum {
         while requests.peek().is_some() {
             replies.extend(self.commit_some(&mut requests).await);
         }
-        assert_eq!(replies.len(), asked, "each request has its reply");
+        assert_eq!(replies.len(), asked, "there must be one reply per controller request");
         self.compact_if_grown().await;
         let after = self.image();
         let is_new = !Arc::ptr_eq(&before, &after);
         (replies, is_new.then(|| (after, Arc::new(std::mem::take(&mut self.delta)))))
     }
 
-    /// Takes the requests that fit into one append, and commits them.
+    /// Handles as many requests as fit into one append, and commits their records.
     async fn commit_some(
         &mut self,
         requests: &mut std::iter::Peekable<std::vec::IntoIter<ControllerRequest>>,
@@ -190,7 +190,7 @@ impl Quorum {
                 break;
             }
             draft.add(records, &bytes, after);
-            // What was decided on others' changes is as good as these.
+            // A reply based on uncommitted records, even another request's, must fail if the commit does.
             let depends = !draft.records.is_empty();
             decided.push((reply, requests.next(), depends));
         }
@@ -198,7 +198,7 @@ impl Quorum {
             Ok(()) => decided.into_iter().map(|(reply, ..)| reply).collect(),
             Err(error) => {
                 let why = refusal_of(&error);
-                tracing::error!("the metadata log: {error}");
+                tracing::error!("failed to write to the metadata log; rejecting the pending metadata changes: {error}");
                 let refused = decided.into_iter().map(|(reply, request, depends)| match request {
                     Some(request) if depends => request.refused(&why),
                     _ => reply,
@@ -208,7 +208,7 @@ impl Quorum {
         }
     }
 
-    /// Makes the draft durable, then it is the controller.
+    /// Makes the draft's records durable, then installs its state as the current controller.
     async fn commit(&mut self, draft: Draft) -> io::Result<()> {
         let Draft { mut controller, payload, records } = draft;
         if records.is_empty() {
@@ -219,10 +219,10 @@ impl Quorum {
             self.controller = controller;
             return Ok(());
         }
-        let count = u32::try_from(records.len()).expect("a batch's bytes are bounded");
+        let count = u32::try_from(records.len()).expect("a batch's record count must fit in a u32");
         let last_index = self.log.append(TERM, count, payload.freeze()).await?;
-        assert!(last_index > self.controller.image().offset, "an image's offset grows with its records");
-        controller.apply(&[], last_index).expect("no record is refused");
+        assert!(last_index > self.controller.image().offset, "appending records must advance the metadata offset");
+        controller.apply(&[], last_index).expect("applying an empty list of records cannot fail");
         records.iter().for_each(|record| self.delta.note(record));
         self.controller = controller;
         Ok(())
@@ -234,17 +234,18 @@ impl Quorum {
         }
         let snapshot = snapshot_batches(self.controller.image());
         if let Err(error) = self.log.compact(TERM, snapshot).await {
-            tracing::warn!("the metadata log could not be compacted: {error}");
+            tracing::warn!("failed to compact the metadata log: {error}");
         }
     }
 }
 
-/// Of a request whose records do not fit into one append.
+/// Returns the error for a request whose records do not fit into one append.
 fn too_many_changes() -> Refusal {
     Refusal::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.")
 }
 
-/// A disk that is full may have room later; anything else ends this broker's part.
+/// Converts a metadata log write error to a retriable `KAFKA_STORAGE_ERROR`. A full disk may recover; any other failure
+/// stops this broker.
 fn refusal_of(error: &io::Error) -> Refusal {
     Refusal::new(ErrorCode::KafkaStorageError, format!("The metadata log cannot be written: {error}"))
 }
@@ -258,7 +259,7 @@ fn replay(controller: &mut Controller, batch: Batch, last_index: i64) -> Result<
     Ok(controller.apply(&records, last_index)?)
 }
 
-/// An image's records, in frames of a bearable size.
+/// Encodes an image as snapshot frames of limited size, each with its record count.
 fn snapshot_batches(image: &MetadataImage) -> Vec<(u32, Bytes)> {
     let mut batches = Vec::new();
     let mut payload = BytesMut::new();
@@ -277,7 +278,7 @@ fn snapshot_batches(image: &MetadataImage) -> Vec<(u32, Bytes)> {
     batches
 }
 
-/// What the controller will be when its records are durable.
+/// Uncommitted records, and the controller state that results from them.
 struct Draft {
     controller: Controller,
     payload: BytesMut,
@@ -289,7 +290,7 @@ impl Draft {
         Draft { controller: controller.clone(), payload: BytesMut::new(), records: Vec::new() }
     }
 
-    /// Nobody sees the draft before its records are durable.
+    /// Adds a request's records and the resulting state. Neither is visible until the draft is committed.
     fn add(&mut self, records: Vec<MetadataRecord>, encoded: &[u8], after: Controller) {
         self.controller = after;
         self.payload.extend_from_slice(encoded);

@@ -1,4 +1,5 @@
-//! Ways out of a quorum that has no majority for good. An operator takes them on the metadata log of a node that is stopped.
+//! Disaster recovery for a quorum that has permanently lost its majority or had disks restored. An operator runs these
+//! operations on the metadata log of a stopped node. See server/docs/recovery.md.
 
 use std::io;
 use std::path::Path;
@@ -11,10 +12,12 @@ use crate::metadata::partitions::{EPOCH_LEAP, NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
 
-/// Added to producer ids, as [`EPOCH_LEAP`] is to epochs, to the term and to the offset.
+/// Added to the next producer id to skip ids issued in lost entries. [`EPOCH_LEAP`] does the same for epochs, the term
+/// and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
-/// A voter that could go on alone; or one that was marked as restored, and has got no vote again.
+/// A stopped node on which `force-standalone` can run: a voter, or a former voter that was marked as restored and has
+/// not regained its vote.
 pub struct Survivor {
     log: RaftLog,
     identity: Identity,
@@ -25,26 +28,28 @@ impl Survivor {
     /// Reads the metadata log in `directory`.
     ///
     /// # Errors
-    /// A sentence for the operator.
+    /// If the log cannot be read or is not a voter's. The message is meant for the operator.
     pub async fn open(io: &Io, directory: &Path) -> io::Result<Survivor> {
         let (mut log, identity) = open(io, directory).await?;
         let Some(image) = take_image_of_voter(&mut log, &identity)? else {
-            return Err(io::Error::other("this node has no vote, and so not all of the metadata; take one that has"));
+            return Err(io::Error::other("this node is not a voter and does not have the full metadata; run this command on a voter"));
         };
         Ok(Survivor { log, identity, image })
     }
 
-    /// Its id.
+    /// Returns the surviving node's id.
     pub fn node_id(&self) -> i32 {
         self.identity.node_id
     }
 
-    /// What its entries make, committed or not: a majority may have had any of them.
+    /// Returns the image built from all local entries, including those not known to be committed: any of them may have
+    /// reached a majority.
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// Makes it the one voter, in a new cluster epoch. Nodes that hear of that give up their metadata. A crash leaves it done or not.
+    /// Atomically makes this node the only voter, in a new cluster epoch. Nodes that learn of that epoch discard their
+    /// own metadata.
     ///
     /// # Errors
     /// If the log cannot be written.
@@ -54,9 +59,9 @@ impl Survivor {
         }
         self.image.offset += i64::from(EPOCH_LEAP);
         let kept = self.log.kept();
-        let cluster_id = kept.founding.as_ref().expect("a voter has a cluster").cluster_id;
+        let cluster_id = kept.founding.as_ref().expect("a voter must have a bootstrap record").cluster_id;
         let founding = Founding { cluster_id, voters: [(self.identity.node_id, self.identity.directory_id)].into() };
-        // Drawn, so that two survivors that are both forced know that they are two.
+        // The epoch is random, so that two survivors that were both forced can detect the conflict.
         let epochs = [&kept.cluster_epochs[..], &[(io.random_u64() as u32).max(1)]].concat();
         self.log.go_on_alone(founding, epochs, &self.image, EPOCH_LEAP as u64).await
     }
@@ -69,7 +74,8 @@ impl Survivor {
         records.push(MetadataRecord::Voter { id: node_id, voter: Some(own) });
         records.push(MetadataRecord::ProducerIds { next: self.image.next_producer_id + PRODUCER_ID_LEAP });
         for broker in self.image.brokers.values() {
-            // It may have started again since, and then does not know this process any more.
+            // Clear the incarnation: the broker may have registered again in a lost entry, and would then not recognize
+            // this one.
             let standing = Standing { fence: Some(Fence::Restarted), outlived_refusal: false };
             let forgotten = Broker { incarnation: Uuid::ZERO, standing, ..Broker::clone(broker) };
             records.push(MetadataRecord::RegisterBroker(forgotten));
@@ -80,7 +86,8 @@ impl Survivor {
                     leader: NO_LEADER,
                     leader_epoch: before.leader_epoch + EPOCH_LEAP,
                     partition_epoch: before.partition_epoch + EPOCH_LEAP,
-                    // R22: who has a seat here may have lost it in an entry that is gone.
+                    // Treat the next election as unclean (replication R22): a lost entry may have removed these
+                    // replicas from the ISR or ELR.
                     unclean_epoch: before.leader_epoch + EPOCH_LEAP + 1,
                     ..before.clone()
                 };
@@ -91,10 +98,10 @@ impl Survivor {
     }
 }
 
-/// Makes a node blank again whose founding can never have a majority (rule F6 of the model `founding`).
+/// Resets a node to empty, with a new directory id, if its bootstrap can never reach a majority (bootstrap F6).
 ///
 /// # Errors
-/// A sentence for the operator: also if the node has not seen that proved.
+/// If the node has not recorded that its bootstrap failed, or on an I/O error. The message is meant for the operator.
 pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
     let (mut log, identity) = open(io, directory).await?;
     let mut has_entries = log.kept().last_index() > 0;
@@ -102,12 +109,14 @@ pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
         has_entries = false;
     }
     let refusal = match log.kept() {
-        kept if kept.founding.is_none() => "this node holds no founding",
+        kept if kept.founding.is_none() => "this node has no bootstrap to abort",
         _ if has_entries => {
-            "this node's cluster has been at work; if its quorum is lost, see `corelog metadata force-standalone`"
+            "this node's cluster has already been running; if its quorum is lost, see `corelog metadata \
+             force-standalone`"
         }
         kept if !kept.is_doomed => {
-            "this node's founding may still succeed; start all listed nodes, and it says in its log if it cannot"
+            "this node's bootstrap may still succeed; start all nodes listed in --controllers, and this node \
+             will log a warning if it cannot"
         }
         _ => {
             if planted!(AbandonKeepsDirectory) {
@@ -120,21 +129,23 @@ pub async fn abandon_founding(io: &Io, directory: &Path) -> io::Result<()> {
     Err(io::Error::other(refusal))
 }
 
-/// Has a copy of a disk count as another one, without a vote and without seats: it cannot tell by itself what it has promised since.
-/// A voter's metadata is set aside: if most voters are marked, nobody else has any. Gives the node's id.
+/// Gives a restored disk a new directory id, so that it loses its vote and its ISR and ELR memberships: it cannot know
+/// what it acknowledged after the copy was made. A voter's metadata is saved, in case most voters are marked and no
+/// other copy remains. Returns the node id.
 ///
 /// # Errors
-/// A sentence for the operator.
+/// If the node is the only voter or not part of a cluster, or on an I/O error. The message is meant for the operator.
 pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
     let (mut log, identity) = open(io, directory).await?;
     let image = take_image_of_voter(&mut log, &identity)?;
     if image.as_ref().is_some_and(|image| image.voters.len() == 1) {
-        return Err(io::Error::other("this is the only voter, and nobody else has the metadata: start it as it is"));
+        return Err(io::Error::other("this node is the only voter and has the only copy of the metadata; start it without marking it as \
+             restored"));
     }
     log.become_other(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
 }
 
-/// The metadata that it has as a voter, or has had as one when it was marked.
+/// Takes the node's image if it is a voter, or else the image saved when it was marked as restored.
 fn take_image_of_voter(log: &mut RaftLog, identity: &Identity) -> io::Result<Option<MetadataImage>> {
     let has_vote = |image: &MetadataImage| {
         image.voters.get(&identity.node_id).is_some_and(|voter| voter.directory_id == identity.directory_id)
@@ -144,6 +155,6 @@ fn take_image_of_voter(log: &mut RaftLog, identity: &Identity) -> io::Result<Opt
 
 async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {
     let (log, _) = RaftLog::open(io, directory).await?;
-    let identity = log.kept().identity.clone().ok_or(io::Error::other("this is no node of a cluster"))?;
+    let identity = log.kept().identity.clone().ok_or(io::Error::other("this data directory does not belong to a node of a cluster"))?;
     Ok((log, identity))
 }

@@ -1,8 +1,11 @@
-//! A member's task that goes round: take what has come, let time pass, decide ([`super::active`]), write and send
-//! ([`super::voter`]), apply, and tell others ([`super::desk`]).
+//! The event loop of a quorum member.
 //!
-//! Every node runs Raft, so that it can answer from the moment that it is given a vote. Until then, and where Raft's entries do not reach
-//! back to it, its image goes ahead of its log, by what the active controller sends.
+//! Each iteration handles received messages, advances timers, proposes an entry ([`super::active`]), persists and sends
+//! Raft's output ([`super::voter`]), applies committed entries, and sends metadata and replies to other nodes
+//! ([`super::publisher`]).
+//!
+//! Every node runs Raft, so that it can respond as soon as it becomes a voter. A non-voter, or a voter behind the
+//! retained entries, gets metadata directly from the active controller, so its image can be ahead of its log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,37 +31,38 @@ use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, Peers};
 use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
-/// The longest time between two rounds.
+/// Maximum idle time between two iterations of the event loop.
 const ROUND: Duration = Duration::from_millis(10);
-/// Between two hellos while the node is blank.
+/// Interval between hellos while the node has no bootstrap record.
 const HELLO_PAUSE: Duration = Duration::from_millis(50);
-/// For so long a blank node listens before it founds a cluster alone: the nodes of one that it was in try again and again.
+/// How long an empty node listens before bootstrapping as the sole controller. If it already belonged to a cluster,
+/// those nodes keep trying to connect.
 const LISTEN_FIRST: Duration = CONNECT_PAUSE.saturating_mul(10);
-/// How often it is said what the node waits for.
+/// Minimum interval between log messages about what the node is waiting for.
 const REMINDER: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// A quorum member's main task: bootstraps or joins the cluster, then drives Raft and the controller.
 pub(super) struct Round<'a> {
     member: &'a Member,
     io: &'a Io,
     config: &'a MemberConfig,
     peers: &'a Rc<Peers<Message>>,
     identity: Identity,
-    /// Of a node that has a part in the founding, or may get one.
+    /// The bootstrap state machine, if this node is or may become an initial voter.
     founder: Option<Founder>,
     next_hello: Instant,
     next_reminder: Instant,
-    /// When it was last told why its broker is not registered.
+    /// When this node's broker registration was last rejected.
     turned_away: Option<Instant>,
 }
 
-/// What a node has that belongs to a cluster.
+/// The components that exist once the node belongs to a cluster.
 struct Parts {
     founding: Founding,
     voter: Voter,
     active: Active,
     desk: Desk,
-    /// The nonce that all were told last.
+    /// The nonce last broadcast to all nodes.
     announced: Option<u64>,
 }
 
@@ -90,7 +94,7 @@ impl<'a> Round<'a> {
         round
     }
 
-    /// Until the log has a founding.
+    /// Runs the bootstrap protocol until a bootstrap record is stored, either a new one or that of an existing cluster.
     pub(super) async fn found(&mut self, log: &mut RaftLog) -> io::Result<()> {
         if log.kept().founding.is_none() && self.config.lists_itself_alone() {
             self.listen_first(log).await?;
@@ -120,41 +124,43 @@ impl<'a> Round<'a> {
                 self.peers.set_own(Sender { cluster_id: founding.cluster_id, cluster_epoch, ..self.peers.own() });
                 match self.founder.take_if(|founder| founder.founding().is_none()) {
                     Some(_) => tracing::warn!("{}", Wait::FoundedWithout(founding)),
-                    None => tracing::info!(cluster_id = %founding.cluster_id, "this node has its cluster"),
+                    None => tracing::info!(cluster_id = %founding.cluster_id, "joined cluster"),
                 }
             }
             self.say_hello(log.kept().founding.is_none());
             let wait = self.founder.as_ref().and_then(Founder::waits_for);
             self.remind(|| {
-                wait.map_or("none of --controllers has answered that it has a cluster".to_owned(), |it| it.to_string())
+                wait.map_or("waiting to join: no node in --controllers has reported a running cluster yet".to_owned(), |it| it.to_string())
             });
             or(self.member.bell.rung_since(seen), self.io.sleep(ROUND)).await;
         }
         Ok(())
     }
 
-    /// F8: a list of one asks nobody whether it has a cluster already, and that may have grown since.
+    /// Listens before bootstrapping as the sole controller, and fails if a node of an existing cluster connects. This
+    /// node may have belonged to a cluster that has grown since (bootstrap F8).
     async fn listen_first(&self, log: &mut RaftLog) -> io::Result<()> {
         self.io.sleep(LISTEN_FIRST).await;
         let Some(Sender { node_id, cluster_id, .. }) = self.peers.claimant() else { return Ok(()) };
-        // It has sent nothing, and may begin with another list.
+        // Nothing was sent yet, so drop the identity to allow a restart with a different controller list.
         log.begin_anew(Vec::new()).await?;
         Err(io::Error::other(format!(
-            "node {node_id} takes this one for a node of cluster {cluster_id}, and its data directory is blank: it would found a second \
-             cluster. If its disk is only not mounted, mount that; if it is lost, name the other voters in --controllers too"
+            "node {node_id} expects this node to belong to cluster {cluster_id}, but its data directory is \
+             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if it is \
+             lost, add the other voters to --controllers"
         )))
     }
 
-    /// From then on.
+    /// Runs the event loop after bootstrap. Returns only on a fatal error.
     pub(super) async fn go_on(&mut self, mut log: RaftLog) -> io::Result<()> {
         let (io, began) = (self.io, self.io.now());
         let mut controller = Controller::new(self.config.settings.clone());
         controller.bound(self.config.bounds);
         let mut active = Active::new(io, controller, Sessions::new(io.now(), self.config.timing));
         log.take_snapshot().try_for_each(|part| active.receive(part))?;
-        let founding = log.kept().founding.clone().expect("it has a cluster");
+        let founding = log.kept().founding.clone().expect("the event loop must not run without a bootstrap record");
         let mut parts = Parts { founding, voter: Voter::new(io, log), active, desk: Desk::new(io), announced: None };
-        // Before its time passes it has to know who votes.
+        // Apply the stored entries first, so that Raft knows the current voters before its first tick.
         self.advance(&mut parts).await?;
         loop {
             let seen = self.member.bell.rings();
@@ -191,7 +197,8 @@ impl<'a> Round<'a> {
             let last_news = self.member.controller_heard().max(self.turned_away);
             if io.now().since(last_news.unwrap_or(began)) > REMINDER {
                 self.remind(|| {
-                    "no controller is heard: a majority of the voters has to be up, and within reach".to_owned()
+                    "no contact with an active controller; check that a majority of the voters is running \
+                     and reachable".to_owned()
                 });
             }
             or(self.member.bell.rung_since(seen), io.sleep(ROUND)).await;
@@ -203,8 +210,9 @@ impl<'a> Round<'a> {
         from.cluster_id == own.cluster_id && from.cluster_epoch != own.cluster_epoch
     }
 
-    /// A cluster epoch gives way to one that has come of it ([`super::rescue`]). Its shards have followed its metadata, so that the process
-    /// ends. Two that have come of the same one have given out the same leader epochs, and must never mix.
+    /// Handles a message from another cluster epoch (see [`super::unsafe_recovery`]). A node in an ancestor epoch
+    /// discards its metadata and exits, because its shards have already applied that metadata. Sibling epochs have
+    /// issued the same leader epochs and must never mix.
     async fn meet(&mut self, from: Sender, message: Message, parts: &mut Parts) -> io::Result<()> {
         let (log, own) = (parts.voter.log(), self.peers.own().cluster_epoch);
         let has_come_of = |epochs: &[u32], epoch| epoch == 0 || epochs.contains(&epoch);
@@ -216,28 +224,32 @@ impl<'a> Round<'a> {
                 let survivor = *founding.voters.keys().next().unwrap_or(&from.node_id);
                 log.give_way(founding, epochs).await?;
                 return Err(io::Error::other(format!(
-                    "an operator has had node {survivor} go on alone with this cluster's metadata; this one has given up its own, and \
-                     its vote: start it again, with that node among its --controllers"
+                    "force-standalone was run on node {survivor}, so this node has discarded its metadata \
+                     and its vote; restart it with that node in --controllers"
                 )));
             }
             _ => self.remind(|| {
-                format!("node {} follows another voter that has gone on alone; only one of the two can be kept, and the nodes of the other begin with blank disks", from.node_id)
+                format!("node {} follows a different voter on which force-standalone was also run; keep one of the \
+                     two clusters, and restart the other's nodes with empty disks", from.node_id)
             }),
         }
         Ok(())
     }
 
-    /// An older copy of a disk has forgotten entries and votes: with it a voter that is behind would be a majority.
+    /// Drops the vote of a disk found to be an older copy, and returns the error with which the node exits. Having
+    /// forgotten entries and votes, it could otherwise elect a voter that is missing committed entries.
     async fn give_up_vote(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
         let (last, node_id) = (log.kept().last_index(), self.identity.node_id);
         log.become_other(random_id(&mut || self.io.random_u64()), None).await?;
         Err(io::Error::other(format!(
-            "this voter had acknowledged entry {lost}, and its log ends at {last}: the data directory is an older copy, and has given up \
-             its vote; start with the one that it had, or with this one again and run `corelog cluster replace-disk {node_id}`"
+            "this voter had acknowledged entry {lost}, but its log ends at {last}: the data directory is an \
+             older copy and has now lost its vote; start with the original directory, or restart with this \
+             one and run `corelog cluster replace-disk {node_id}`"
         )))
     }
 
-    /// F6.
+    /// While the Raft log is empty, records and logs that the bootstrap has failed if it can never reach a majority
+    /// (bootstrap F6).
     async fn look_at_founding(&mut self, log: &mut RaftLog) -> io::Result<()> {
         if log.kept().last_index() > 0 {
             return Ok(());
@@ -255,7 +267,8 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// What the first entry of a cluster says before anything else.
+    /// Returns the records with which a cluster's first entry begins, including the initial voters. Empty once they
+    /// have been applied.
     fn first_records(&self, controller: &Controller, founding: &Founding) -> Vec<MetadataRecord> {
         let mut records = controller.found(|| founding.cluster_id);
         if controller.image().voters.is_empty() {
@@ -282,10 +295,11 @@ impl<'a> Round<'a> {
                     .for_each(|last| active.sessions.on_refused(&image, node, last.incarnation));
                 return Ok(());
             }
-            Event::Stream(..) => unreachable!("that is for shards"),
+            Event::Stream(..) => unreachable!("replication connections go to the shards, not to the quorum event loop"),
         };
         match message {
-            // F5. A founding without an entry may still be given up.
+            // Bootstrap F5: an empty node that is not an initial voter joins as a non-voter. Wait for the first entry,
+            // because until then the bootstrap may be aborted.
             Message::Hello(hello)
                 if hello.founding.is_none() && !founding.names(&hello.identity) && active.image().offset > 0 =>
             {
@@ -313,7 +327,7 @@ impl<'a> Round<'a> {
                 self.peers.set_book(self.address_book(active.image()));
             }
             Message::Ask(_) | Message::Welcome(..) | Message::Voters(..) => {}
-            Message::Word(_) | Message::Reply(..) => unreachable!("these wait for no round"),
+            Message::Word(_) | Message::Reply(..) => unreachable!("controller heartbeats and replies are handled before they reach the event loop"),
         }
         Ok(())
     }
@@ -329,18 +343,19 @@ impl<'a> Round<'a> {
             let lease = is_alive.then(|| Lease { sent: beat.sent, unconfirmed: voter.unconfirmed() });
             self.peers.answer(from, Message::Word(Word { term, committed: image.offset, nonce, lease }));
         } else if self.has_id_of_controller(from, &beat, &image) {
-            // What it has for the controller it sends to itself, so that only the other voters can tell it.
+            // That node sends its controller messages to itself, so only the other voters can report the conflict.
             let why =
-                format!("Another process is node {}, and lives. Give this one a --node-id of its own.", from.node_id);
+                format!("Another running process has node id {}. Start this one with a different --node-id.", from.node_id);
             self.peers.answer(from, Message::NotRegistered(why));
         } else if beat.applied < image.offset {
-            // F7: the controller may be none of those that it knows.
+            // Send the current voters: the active controller may not be in that node's list (bootstrap F7: the list is
+            // only a hint).
             let addresses = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone())).collect();
             self.peers.answer(from, Message::Voters(image.offset, addresses));
         }
     }
 
-    /// Whether the beat is of another disk than the active controller's, under that one's id.
+    /// Returns true if the heartbeat has the active controller's node id but a different directory id.
     fn has_id_of_controller(&self, from: Sender, beat: &Beat, image: &MetadataImage) -> bool {
         let is_alive =
             |heard: Heard| heard.node_id == from.node_id && self.io.now().since(heard.at) < self.config.timing.lease;
@@ -348,7 +363,7 @@ impl<'a> Round<'a> {
             && image.voters.get(&from.node_id).is_some_and(|voter| voter.directory_id != beat.directory_id)
     }
 
-    /// Has written and sent what Raft wants, and shows what is committed.
+    /// Persists and sends Raft's output, applies newly committed entries, and hands the resulting image to the member.
     async fn advance(&mut self, Parts { founding, voter, active, desk, .. }: &mut Parts) -> io::Result<()> {
         for entry in voter.advance(|to, message, stored| self.peers.send(to, Message::Raft(message, stored))).await? {
             active.apply(entry.index, entry.term, entry.data)?;
@@ -356,7 +371,8 @@ impl<'a> Round<'a> {
         assert!(voter.stored() >= self.member.stored.get(), "the durable commit index must not decrease");
         self.member.stored.set(voter.stored());
         let (image, own) = (active.image().clone(), self.peers.own());
-        // An image from a later term shows that it is deposed, though Raft has not heard so: its entries are not what is applied.
+        // An image from a later term shows that this leader was deposed, even if Raft does not know yet. The applied
+        // entries are then not its own.
         let mut term = voter.active_term().filter(|term| *term == active.applied_term());
         if planted!(DecidesBeforeOwnEntry) {
             term = voter.active_term();
@@ -377,14 +393,14 @@ impl<'a> Round<'a> {
         if image.offset > self.member.image().offset {
             if let Some((feature, level)) = features::unsupported(&image) {
                 return Err(io::Error::other(format!(
-                    "this cluster has finalised level {level} of {feature}, which this version of Corelog does not support; start a \
-                     newer one"
+                    "the cluster has finalized {feature} at level {level}, which this version of Corelog \
+                     does not support; upgrade this node"
                 )));
             }
             if self.config.lists_itself_alone() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
                 tracing::warn!(
-                    "--controllers names this node alone; add the other voters before its next start, or a blank disk may found a \
-                     second cluster"
+                    "--controllers lists only this node; add the other voters before the next restart, or \
+                     starting on an empty disk could bootstrap a second cluster"
                 );
             }
             let was_registered = self.member.is_registered();
@@ -400,7 +416,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// A new nonce waits for no beat.
+    /// Broadcasts a new controller nonce immediately, without waiting for the nodes' next heartbeats.
     fn announce(&self, Parts { active, desk, announced, .. }: &mut Parts) {
         let nonce = active.sessions.nonce();
         if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
@@ -420,7 +436,8 @@ impl<'a> Round<'a> {
             .for_each(|(to, message)| self.peers.answer(to, message));
     }
 
-    /// Every node keeps connections to the voters. These keep one to each broker too, by which they notice its death.
+    /// Returns the addresses to stay connected to. Every node connects to the voters. Voters also connect to each
+    /// broker, in order to detect when its process exits.
     fn address_book(&self, image: &MetadataImage) -> AddressBook {
         let is_voter = image.voters.contains_key(&self.identity.node_id);
         let of_flags = self.config.controllers.iter().map(|(id, address)| (*id, address.clone()));
@@ -446,7 +463,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// One that holds the founding goes on with that: it offers it to those that it names.
+    /// Sends hellos to the listed controllers when due. An initial voter continues after bootstrap, to offer the record
+    /// to the others.
     fn say_hello(&mut self, is_blank: bool) {
         if self.io.now() < self.next_hello || (!is_blank && self.founder.is_none()) {
             return;

@@ -8,11 +8,11 @@ use crate::metadata::brokers::Broker;
 use crate::protocol::Uuid;
 
 async fn open(io: Io) -> Quorum {
-    let settings = Settings::new(1, BTreeMap::new()).expect("valid settings");
-    Quorum::open(io, Path::new("/"), settings).await.expect("whole metadata")
+    let settings = Settings::new(1, BTreeMap::new()).expect("the default settings must be valid");
+    Quorum::open(io, Path::new("/"), settings).await.expect("the metadata log must open")
 }
 
-/// With its one broker registered, as a start does it.
+/// Opens the controller and registers its single broker, as startup does.
 async fn start(io: Io) -> Quorum {
     let mut quorum = open(io).await;
     let broker = Broker { id: 1, shards: 1, ..Broker::default() };
@@ -32,7 +32,7 @@ fn delete(name: &str) -> ControllerRequest {
 fn ids(reply: &ControllerReply) -> ProducerIds {
     match reply {
         ControllerReply::AllocateProducerIds(Ok(ids)) => *ids,
-        other => panic!("not a block of ids: {other:?}"),
+        other => panic!("expected a block of producer ids, got {other:?}"),
     }
 }
 
@@ -57,11 +57,11 @@ fn requests_of_one_commit_see_each_other() {
             _ => false,
         };
         assert_eq!(replies.iter().map(is_ok).collect::<Vec<_>>(), [true, false, true, true, true]);
-        let (image, delta) = image.expect("a new image");
+        let (image, delta) = image.expect("the requests must produce a new image");
         let [a, b] = ["a", "b"].map(|name| image.names[name]);
-        assert_eq!(delta.topics.len(), 3, "of the first 'a' its end is told");
+        assert_eq!(delta.topics.len(), 3, "the delta must include the deleted first topic 'a'");
         assert!(delta.topics.contains(&a) && delta.topics.contains(&b));
-        assert_eq!(image.topic("a").expect("a topic").partitions.len(), 5);
+        assert_eq!(image.topic("a").expect("topic 'a' must exist").partitions.len(), 5);
         assert_eq!(image.offset, quorum.log.last_index());
         assert!(image.offset > appended);
         let (_, unchanged) = quorum.handle(create("a", 1)).await;
@@ -87,7 +87,7 @@ fn a_restart_finds_the_image_that_was_shown() {
                 for n in 0..10 {
                     quorum.handle(create(&format!("t{round}-{n}"), 1 + n)).await;
                     let (reply, _) = quorum.handle(ControllerRequest::AllocateProducerIds { count: 10 }).await;
-                    assert!(ids(&reply).first > last_id, "a producer id is given once");
+                    assert!(ids(&reply).first > last_id, "producer ids must not be reused");
                     last_id = ids(&reply).first;
                 }
                 quorum.handle(delete(&format!("t{round}-{}", seed % 10))).await;
@@ -117,8 +117,8 @@ fn a_grown_log_is_compacted() {
     });
     world.stop(node);
     assert_eq!(shown.next_producer_id, 1_300_000);
-    let content = world.file_content(node, Path::new("/@metadata/log-a")).expect("a file");
-    assert!(content.len() <= 3 << 20, "{} bytes are a compacted log", content.len());
+    let content = world.file_content(node, Path::new("/@metadata/log-a")).expect("the metadata log file must exist");
+    assert!(content.len() <= 3 << 20, "the log should have been compacted, but has {} bytes", content.len());
     assert_eq!(image_of(&world, node), shown);
 }
 
@@ -133,8 +133,8 @@ fn a_failing_disk_refuses_and_shows_nothing() {
         assert_eq!(image, None);
         assert!(quorum.has_failed());
         assert_eq!(quorum.image().topics.size(), 0);
-        let ControllerReply::CreateTopics(created) = reply else { panic!("another reply") };
-        created[0].result.clone().expect_err("a failing disk").error
+        let ControllerReply::CreateTopics(created) = reply else { panic!("expected a CreateTopics reply") };
+        created[0].result.clone().expect_err("topic creation must fail on a failing disk").error
     });
     assert_eq!(failed, ErrorCode::KafkaStorageError);
 }

@@ -1,13 +1,15 @@
-//! One voter's Raft: the crate `raft` decides, and this has its log written and its messages sent, in the order that it asks for.
+//! Drives the `raft` crate for one node: persists its log and sends its messages in the order that Raft requires. The
+//! caller provides the transport.
 //!
-//! The invariant: no vote and no acknowledgement leaves before it is durable. Knows no connections.
+//! The voter set comes from the metadata image. Consecutive sets differ by one node, and a change is proposed only
+//! after the previous one is applied, so their majorities always overlap. An image ahead of the local log is safe: a
+//! majority of the previous set has the entry that created the new set, and will not vote for a candidate without it.
 //!
-//! Who votes, the image says. Every majority of a set of voters meets every majority of the next, since they differ by one node, and the
-//! next change is only decided when that is applied. An image that is ahead of the log does no harm: a majority of the set before it has
-//! the entry that made its set, and votes for nobody without that.
+//! Raft assumes that a disk never reverts to an earlier state. Each voter therefore remembers the others' durable
+//! progress and includes it in every message. A disk restored from an older copy finds out before it casts or counts a
+//! vote.
 //!
-//! Raft takes disks for ones that never go back. So each voter remembers how far the others have come, and tells them with each message:
-//! an older copy of a disk learns that it is one before it gives a vote, or counts one.
+//! Invariant: no vote or acknowledgement is sent before it is durable.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -30,16 +32,17 @@ use crate::protocol::Uuid;
 
 const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
-/// An election begins after so many ticks without a leader, or up to twice as many.
+/// Minimum election timeout, in ticks. The actual timeout is random, up to twice this.
 const ELECTION_TICKS: usize = 12;
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// When the leader is known to be dead the others campaign by their rank, so far apart; and once more after that.
+/// When the leader is known to be dead, the other voters campaign in id order at this spacing. Each tries once more
+/// after `CAMPAIGN_RETRY_DELAY`.
 const RANK_PAUSE: Duration = Duration::from_millis(40);
 const CAMPAIGN_AGAIN: Duration = Duration::from_millis(100);
-/// How far the others have come is written so often at most.
+/// Minimum interval between writes of the other voters' progress to the log.
 const KEEP_OTHERS_EVERY: Duration = Duration::from_secs(5);
 
-/// All that voters send each other, by its number in a frame.
+/// The Raft message types that voters exchange. The array index is the type's code on the wire.
 const TYPES: [MessageType; 9] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -52,11 +55,11 @@ const TYPES: [MessageType; 9] = [
     MessageType::MsgSnapshot,
 ];
 
-/// By hand, so that no protobuf is parsed from a socket.
+/// A hand-written encoding, so that no protobuf is parsed from the network.
 impl Field for Message {
     fn put(&self, out: &mut Encoder) {
         let number = TYPES.iter().position(|known| *known == self.get_msg_type());
-        (number.expect("reads and transfers are not asked for") as u8, self.reject).put(out);
+        (number.expect("unexpected Raft message type: read index and leadership transfer are not used") as u8, self.reject).put(out);
         let numbers =
             [self.from, self.to, self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];
         numbers.iter().for_each(|number| number.put(out));
@@ -75,31 +78,33 @@ impl Field for Message {
     }
 }
 
-/// See the module.
+/// One node's Raft instance, with its election timers and detection of restored disks.
 pub(super) struct Voter {
     io: Io,
     node: RawNode<RaftLog>,
-    /// The ids in Raft of those that vote, in order.
+    /// The Raft ids of the current voters, sorted.
     voters: Vec<u64>,
-    /// The node of each id in Raft that was ever known.
+    /// Maps every Raft id seen so far to its node id.
     nodes: BTreeMap<u64, i32>,
-    /// When each has last answered it as the leader.
+    /// When each voter last responded to this node as the leader.
     answered: BTreeMap<u64, Instant>,
-    /// See [`Note::Others`]; and when that may be written next.
+    /// The other voters' durable progress (see [`RaftLogRecord::PeerProgress`]). The next field is the earliest time to
+    /// persist it again.
     others: BTreeMap<u64, u64>,
     others_due: Instant,
-    /// The image that Raft takes for a snapshot.
+    /// The local image that is being installed as a Raft snapshot.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
     wakefulness: Rc<Wakefulness>,
-    /// Drawn from the `Io`: the crate's own chance would make no seed the same twice.
+    /// The current election timeout. Randomized through `Io`, because the crate's own generator would make simulations
+    /// nondeterministic.
     election_ticks: usize,
-    /// When it campaigns without waiting for that, the first one last.
+    /// Times at which to campaign without waiting for the election timeout, earliest last.
     campaigns: Vec<Instant>,
 }
 
-/// Whether the core has stood still for longer than any election waits. A round that waits for its disk is no such thing: sockets are
-/// read meanwhile, and the others' disks may be as slow.
+/// Detects that the core was paused for longer than the maximum election timeout. Waiting for the disk does not count:
+/// sockets are still read then, and the other voters' disks may be just as slow.
 struct Wakefulness {
     last: Cell<Instant>,
     has_overslept: Cell<bool>,
@@ -125,12 +130,13 @@ impl Wakefulness {
 }
 
 impl Voter {
-    /// Rule F4 of the model `founding`: the log has a founding, whose directories are the voters.
+    /// Starts Raft from `log`, which must have a bootstrap record. Its directories are the initial voters (bootstrap
+    /// F4).
     pub(super) fn new(io: &Io, log: RaftLog) -> Voter {
-        let (identity, founding) = log.kept().identity.as_ref().zip(log.kept().founding.as_ref()).expect("it has both");
+        let (identity, founding) = log.kept().identity.as_ref().zip(log.kept().founding.as_ref()).expect("the Raft log must have an identity and a bootstrap record");
         let nodes: BTreeMap<_, _> =
             founding.voters.iter().map(|(node, directory)| (quorum_id(*directory), *node)).collect();
-        assert_eq!(nodes.len(), founding.voters.len(), "64 random bits do not meet");
+        assert_eq!(nodes.len(), founding.voters.len(), "the Raft ids derived from the voters' directory ids must be distinct");
         let config = Config {
             id: quorum_id(identity.directory_id),
             election_tick: ELECTION_TICKS,
@@ -143,7 +149,7 @@ impl Voter {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let others = log.kept().others.clone();
-        let node = RawNode::new(&config, log, &logger).expect("the config is valid");
+        let node = RawNode::new(&config, log, &logger).expect("the Raft config must be valid");
         Voter {
             io: io.clone(),
             node,
@@ -160,7 +166,7 @@ impl Voter {
         }
     }
 
-    /// Has those vote that the image names; before its first entry those of the founding.
+    /// Sets Raft's voters to those in `image`, or to those in the bootstrap record before the first entry.
     pub(super) fn follow(&mut self, image: &MetadataImage, founding: &Founding) {
         let of_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
         let of_founding =
@@ -172,7 +178,7 @@ impl Voter {
             self.voters.iter().filter(|id| !wanted.contains_key(id)).map(|id| (ConfChangeType::RemoveNode, *id));
         for (change_type, node_id) in coming.chain(going) {
             let change = ConfChange { change_type, node_id, ..ConfChange::default() };
-            self.node.apply_conf_change(&change).expect("one voter is changed, and one is left");
+            self.node.apply_conf_change(&change).expect("a Raft configuration change must affect one voter and leave at least one");
         }
         self.voters = wanted.keys().copied().collect();
         self.nodes.extend(wanted);
@@ -181,18 +187,18 @@ impl Voter {
         }
     }
 
-    /// Whether it is among those that vote.
+    /// Returns true if this node is a voter.
     pub(super) fn has_vote(&self) -> bool {
         self.voters.contains(&self.node.raft.id)
     }
 
-    /// Whether it leads, and its log has all of that image.
+    /// Returns true if this node is the Raft leader and its log has committed everything in `image`.
     pub(super) fn leads_with(&self, image: &MetadataImage) -> bool {
         let Some(last) = self.node.store().last_index().ok() else { return false };
         self.node.raft.state == StateRole::Leader && image.offset <= self.node.raft.raft_log.committed.min(last) as i64
     }
 
-    /// For how long it has not heard from a majority, as the leader.
+    /// Returns the time since this leader last heard from a majority of the voters.
     pub(super) fn unconfirmed(&self) -> Duration {
         let now = self.io.now();
         let last =
@@ -202,19 +208,19 @@ impl Voter {
         silences[self.voters.len() / 2]
     }
 
-    /// Has a snapshot take the place of the entries, when these have grown by `bytes`.
+    /// Replaces the applied entries with a snapshot if the log has grown by `bytes`.
     pub(super) async fn compact_if_grown(&mut self, active: &Active, bytes: u64) -> io::Result<()> {
         let is_due =
             self.node.store().has_grown_by(bytes) && self.node.raft.raft_log.applied as i64 == active.image().offset;
         if is_due { self.log().compact(active.image(), active.applied_term(), bytes).await } else { Ok(()) }
     }
 
-    /// Its log, for notes that are not Raft's.
+    /// Returns the log, for writing records that Raft does not manage.
     pub(super) fn log(&mut self) -> &mut RaftLog {
         self.node.mut_store()
     }
 
-    /// The term in which it leads, once it has applied all that any leader before has committed.
+    /// Returns the current term if this node is the leader and has applied everything committed in earlier terms.
     pub(super) fn active_term(&self) -> Option<u64> {
         let raft = &self.node.raft;
         if planted!(DecidesBeforeOwnEntry) && raft.state == StateRole::Leader {
@@ -223,15 +229,16 @@ impl Voter {
         (raft.state == StateRole::Leader && raft.apply_to_current_term()).then_some(raft.term)
     }
 
-    /// Lets its time pass. After a pause that is one tick: it has not listened meanwhile.
+    /// Advances Raft's timers. A pause counts as a single tick, because no messages were read during it.
     pub(super) fn tick(&mut self) {
         let now = self.io.now();
-        // One that is alone has nobody to wait for.
+        // A sole voter need not wait for the election timeout.
         let is_due = self.campaigns.pop_if(|at| *at <= now).is_some() || self.voters.len() == 1;
         if is_due && self.has_vote() && self.node.raft.leader_id == INVALID_ID {
-            self.node.campaign().expect("a voter may campaign");
+            self.node.campaign().expect("a voter must be able to start an election");
         }
-        // The others have all campaigned meanwhile. Their answers that have waited in sockets would pass for a majority's of now.
+        // Step down after a long pause: the others have held an election, and stale responses buffered in sockets would
+        // look like a current majority.
         self.wakefulness.look(now);
         if self.wakefulness.has_overslept.take() && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
@@ -246,12 +253,13 @@ impl Voter {
         }
     }
 
-    /// The last committed entry of its own log. To be asked after [`Voter::advance`], when all of that is durable.
+    /// Returns the index of the last committed entry in the local log. Call it after [`Voter::advance`], when that
+    /// entry is durable.
     pub(super) fn stored(&self) -> u64 {
         self.node.raft.raft_log.committed.min(self.node.store().kept().last_index())
     }
 
-    /// The node with that directory has said its [`Voter::stored`].
+    /// Records the [`Voter::stored`] index reported by the node with `directory_id`.
     pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
         let id = quorum_id(directory_id);
         if id != self.node.raft.id && stored > self.others.get(&id).copied().unwrap_or(0) {
@@ -259,10 +267,10 @@ impl Voter {
         }
     }
 
-    /// Makes that durable now and then: all voters may lose their power together.
+    /// Periodically persists the other voters' progress, so that it survives a power loss on all voters.
     ///
     /// # Errors
-    /// The disk has failed.
+    /// If the disk has failed.
     pub(super) async fn keep_others(&mut self) -> io::Result<()> {
         if self.io.now() < self.others_due || !self.has_vote() || self.node.store().kept().others == self.others {
             return Ok(());
@@ -272,8 +280,8 @@ impl Voter {
         self.log().keep(vec![note]).await
     }
 
-    /// An entry that its directory has had, if the message shows that its log lacks that: the log is an older copy. Its sender has
-    /// heard that it has `stored`.
+    /// Detects that the local log is an older copy. Returns the index of an entry that this directory once had but no
+    /// longer has, according to `message` or to `stored`, the progress that its sender remembers.
     pub(super) fn lost_entry(&self, message: &Message, mut stored: u64) -> Option<u64> {
         if planted!(OlderDiskVotes) {
             stored = 0;
@@ -284,10 +292,11 @@ impl Voter {
         (message.to == raft.id && had > raft.raft_log.last_index()).then_some(had)
     }
 
-    /// Takes a message of that node, which shows no lost entry. One for another directory of this node counts for nothing.
+    /// Passes a message from node `from` to Raft. The caller must have checked `lost_entry` first. Messages addressed
+    /// to another directory of this node are ignored.
     pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) {
         let raft = &self.node.raft;
-        // It may have got its vote by an entry that this one lacks.
+        // Accept an unknown Raft id: the sender may have become a voter in an entry that this node does not have yet.
         if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id || message.term == 0 {
             return;
         }
@@ -295,7 +304,7 @@ impl Voter {
             MessageType::MsgSnapshot => {
                 let (image, term) = (active.image(), active.applied_term());
                 let is_busy = self.restoring.as_ref().is_some_and(|restoring| restoring.offset != image.offset);
-                // Raft ignores one that does not name its receiver.
+                // Raft ignores a snapshot whose configuration does not include the receiver.
                 if image.offset < message.index as i64 || term > message.term || is_busy || !self.has_vote() {
                     return;
                 }
@@ -305,19 +314,21 @@ impl Voter {
                 self.restoring = Some(image.clone());
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == raft.term => {
-                // After a pause it may have waited since the tick that was missed.
+                // After a pause, the response may have been buffered since the missed tick, so date it no later than
+                // that.
                 self.answered.insert(message.from, self.io.now().min(self.next_tick));
             }
             _ => {}
         }
         match self.node.step(message) {
-            // Its sender has no vote any more.
+            // `StepPeerNotFound` means that the sender is no longer a voter.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => {}
-            Err(error) => unreachable!("no message is local, and none is a proposal: {error}"),
+            Err(error) => unreachable!("Raft rejected a peer message that is neither local nor a proposal: {error}"),
         }
     }
 
-    /// That node's process is dead. If it led, nobody waits for it any more.
+    /// Handles the exit of node `dead`'s process. If it was the leader, schedules an election without waiting for the
+    /// timeout.
     pub(super) fn on_dead(&mut self, dead: i32) {
         let raft = &mut self.node.raft;
         if self.nodes.get(&raft.leader_id) == Some(&dead) {
@@ -328,18 +339,19 @@ impl Voter {
         }
     }
 
-    /// Gives the index of its entry: if that is applied while the term is active, it is this one.
+    /// Proposes an entry and returns its index. If that index is applied while this term is still active, the proposal
+    /// was committed.
     pub(super) fn propose(&mut self, data: Vec<u8>) -> u64 {
-        assert!(self.active_term().is_some(), "only the active controller decides");
-        self.node.propose(Vec::new(), data).expect("a leader takes proposals");
+        assert!(self.active_term().is_some(), "only the active controller may propose entries");
+        self.node.propose(Vec::new(), data).expect("a Raft leader must accept proposals");
         self.node.raft.raft_log.last_index()
     }
 
-    /// Does all that Raft has decided. Gives the entries that are committed since, which the caller applies before it asks anything.
-    /// `send` is given a node, its message, and how far that is known to have come.
+    /// Processes Raft's pending output and returns the newly committed entries, which the caller must apply before any
+    /// other call. `send` receives the destination node, the message, and that node's last known durable index.
     ///
     /// # Errors
-    /// The disk has failed.
+    /// If the disk has failed.
     pub(super) async fn advance(&mut self, send: impl Fn(i32, Message, u64)) -> io::Result<Vec<Entry>> {
         let (nodes, others) = (&self.nodes, &self.others);
         let mut behind = Vec::new();
@@ -357,14 +369,14 @@ impl Voter {
         let mut committed = Vec::new();
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            // A leader's: others write while it does.
+            // A leader's messages may be sent before persisting, so that followers write in parallel.
             send(ready.take_messages());
             if planted!(AcknowledgesEntryEarly) {
                 send(ready.take_persisted_messages());
             }
             let state = self.node.raft.hard_state();
             if !ready.snapshot().is_empty() {
-                let image = restoring.as_ref().expect("a snapshot is its own image");
+                let image = restoring.as_ref().expect("a Raft snapshot must have a local image to restore from");
                 self.node.mut_store().restore(&state, image, ready.snapshot().get_metadata().term).await?;
             }
             if ready.must_sync() {
@@ -378,7 +390,7 @@ impl Voter {
             committed.extend(rest.take_committed_entries());
             self.node.advance_apply();
         }
-        // Raft says so again until the voter has come so far.
+        // Report the snapshot as sent, so that Raft repeats the message until that voter's image has caught up.
         behind.into_iter().for_each(|id| self.node.report_snapshot(id, SnapshotStatus::Finish));
         Ok(committed)
     }

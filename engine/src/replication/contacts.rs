@@ -1,7 +1,9 @@
-//! Whom a broker has heard within a lease: by that a leader knows whether it may take produce.
+//! The leader lease: tracks recent contact with the controller and with peers, which determines whether a leader may
+//! accept produce requests.
 //!
-//! So a quorum that is down changes nothing where brokers still hear one another, and brokers that are cut off together do not
-//! serve what the others have taken over. No record's safety depends on it: what is committed, rule R7 says.
+//! While brokers can reach each other, an outage of the controller quorum does not affect them. Brokers that are
+//! isolated together stop serving partitions that the others may have taken over. Durability does not depend on the
+//! lease; that follows from replication R7 (a record commits only when durable on the maximal ISR).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,41 +12,44 @@ use super::Process;
 use crate::io::Instant;
 use crate::protocol::Uuid;
 
-/// After a silence a broker counts as heard when its keep-alives have come for this part of a lease. The first ones may have waited in a
-/// socket while this process stood still, with fences behind them; on a new connection fences come only as answers.
+/// After a gap, a peer counts as in contact only once its keep-alives have been arriving for the lease divided by this.
+/// The first ones may have been buffered in a socket while this process was paused, with fencing responses queued after
+/// them. On a new connection, fencing responses come only in reply to appends.
 const PART_TO_SETTLE: u32 = 4;
 
-/// What has come of one process.
+/// The keep-alive history of one peer incarnation.
 #[derive(Debug, Clone, Copy)]
 struct Heard {
     incarnation: Uuid,
     last: Instant,
-    /// A keep-alive counts from then on.
+    /// Only keep-alives received at or after this time count.
     settles: Instant,
 }
 
-/// See the module. Its instants must go on while the machine is suspended.
+/// A broker's controller lease and its last contact with each peer. The clock used must keep running while the host is
+/// suspended.
 #[derive(Debug)]
 pub struct Contacts {
     lease: Duration,
     controller_until: Instant,
-    /// By broker.
+    /// The last contact with each peer, by broker id.
     heard: BTreeMap<i32, Heard>,
 }
 
 impl Contacts {
-    /// Nobody has been heard.
+    /// Creates a tracker with no valid lease and no peer contact. `lease` is the lease duration.
     pub fn new(lease: Duration) -> Contacts {
         Contacts { lease, controller_until: Instant::default(), heard: BTreeMap::new() }
     }
 
-    /// The active controller has answered a heartbeat that left at `sent`, and did not take this broker for fenced. It had not heard
-    /// from a majority of the quorum for `unconfirmed` then: a successor may have counted the lease from there.
+    /// Extends the lease after the active controller accepted a heartbeat sent at `sent` without reporting this broker
+    /// as fenced. `unconfirmed`, the time since the controller last heard from a quorum majority, is subtracted,
+    /// because a successor may have started counting the lease then.
     pub fn on_heartbeat_answered(&mut self, sent: Instant, unconfirmed: Duration) {
         self.controller_until = self.controller_until.max(sent + self.lease.saturating_sub(unconfirmed));
     }
 
-    /// A keep-alive has come: its sender has told all fences that it knew of.
+    /// Records a keep-alive, which implies that the peer has already sent all its pending fencing responses.
     pub fn on_keep_alive(&mut self, now: Instant, from: Process) {
         let mut settles = match self.of(from) {
             Some(heard) if now.since(heard.last) < self.lease => heard.settles,
@@ -57,17 +62,19 @@ impl Contacts {
         self.heard.insert(from.broker, Heard { incarnation: from.incarnation, last: now, settles });
     }
 
-    /// Whether no controller can have found this broker's lease run out.
+    /// Returns true while this broker's lease is valid, so no controller can have fenced it for missed heartbeats.
     pub fn has_controller(&self, now: Instant) -> bool {
         now < self.controller_until
     }
 
-    /// Whether that very process was heard within the lease. Another one of its broker may not know whom it has followed.
+    /// Returns true if exactly this incarnation sent a keep-alive within the lease duration. Another incarnation of the
+    /// broker does not count, as it may not know its former leaders.
     pub fn hears(&self, now: Instant, process: Process) -> bool {
         self.of(process).is_some_and(|heard| heard.last >= heard.settles && now.since(heard.last) < self.lease)
     }
 
-    /// Whether a lease since that process was last heard ends within `margin` of now, before or after.
+    /// Returns true if the peer's lease, counted from its last keep-alive, expires within `margin` before or after
+    /// `now`.
     pub fn is_losing(&self, now: Instant, process: Process, margin: Duration) -> bool {
         self.of(process).is_some_and(|heard| now.since(heard.last).abs_diff(self.lease) < margin)
     }

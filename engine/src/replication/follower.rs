@@ -1,39 +1,43 @@
-//! A follower: takes what continues its log, and cuts that only where an append itself proves it wrong.
+//! Follower logic: accepts appends that continue the local log, and truncates only where an append itself proves that
+//! the logs diverge.
 
 use super::LogView;
 use super::message::{Answer, Append};
 use crate::log::CompactionBounds;
 
-/// What is to be done with an append.
+/// The action that a follower must take for an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Cut the log off at this offset. That must be durable no later than what is written there next (R2).
+    /// Truncate the log at this offset. The truncation must be durable no later than the records that replace it
+    /// (replication R2).
     Cut(i64),
-    /// Empty the log, durably, and go on at this offset (R19, K4, K5).
+    /// Durably empty the log and restart at this offset, because it cannot be continued: the leader has deleted the
+    /// next records (replication R19) or removed tombstones that it needs (compaction K4, K5).
     Empty(i64),
-    /// Make these the log's bounds, durably (K5, K7).
+    /// Durably adopt these compaction offsets before taking compacted batches (compaction K5, K7).
     Inherit(CompactionBounds),
-    /// Append its batches from this offset on, which is the log's end.
+    /// Append the batches from this offset, which is the log end offset.
     Take(i64),
-    /// It would cut off what is committed, from this offset on (S2): its sender has lost records unknown to the controller.
+    /// The append would truncate committed records from this offset, which replication S2 forbids. The leader has lost
+    /// records without the controller knowing.
     Contradicts(i64),
-    /// The log has all of it.
+    /// The log already contains the whole append.
     Done,
-    /// It is not taken; tell who has sent it.
+    /// Do not apply the append; send this response to its sender.
     Answer(Answer),
 }
 
-/// A follower within one leader epoch.
+/// A follower's state within one leader epoch.
 #[derive(Debug)]
 pub(super) struct Follower {
-    /// Whose epoch it is.
+    /// Broker id of this epoch's leader, or `NO_LEADER`.
     pub leader: i32,
-    /// Up to here its log is known to be the leader's; `None` before an append has fitted.
+    /// The log is known to match the leader's up to this offset. `None` until an append has matched.
     matched: Option<i64>,
-    /// The last start and end that the leader was told, and in which of its rounds.
+    /// The (start, end) offsets last acknowledged to the leader in `round`.
     told: Option<(i64, i64)>,
     round: u32,
-    /// Whether it has judged an append of this leader.
+    /// True once an append from this leader has been evaluated.
     has_begun: bool,
 }
 
@@ -42,15 +46,16 @@ impl Follower {
         Follower { leader, matched: None, told: None, round: 0, has_begun: false }
     }
 
-    /// Whether the two logs may have been compacted by records that an unclean election has taken from the other: then the same epochs
-    /// do not mean the same values.
+    /// Returns true if either log may have been compacted on the basis of records that the other lost in an unclean
+    /// election. Matching epochs then do not imply matching contents.
     pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
         let (own, of_leader) = (log.bounds.holes, append.bounds.holes);
         let has_holes = if log.start == log.end { own > of_leader } else { own.max(of_leader) > log.start };
         !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
-    /// R5, R6.
+    /// Compares an append with the log and returns the action to take (replication R5: accept only if the preceding
+    /// epoch matches; R6: truncate only on proof of divergence).
     pub(super) fn on_append(&mut self, append: &Append, high_watermark: &mut i64, log: LogView<'_>) -> Step {
         self.has_begun = true;
         if planted!(FollowerHwUnmatched) {
@@ -60,31 +65,31 @@ impl Follower {
             self.matched = Some(0);
             return Step::Cut(*high_watermark);
         }
-        // Only an unclean leader can end before what a leader has compacted.
+        // Only an uncleanly elected leader's log can end inside the compacted range.
         if append.is_empty() && self.matched.is_none() && append.from < log.bounds.holes {
             return Step::Empty(append.log_start);
         }
         if append.first_batch < append.from && log.start == log.end && log.end <= append.from {
-            // A batch is taken whole, and the start moves into it afterwards.
+            // The leader's log starts inside a batch. Take the whole batch; the start offset is advanced afterwards.
             return if log.end == append.first_batch { take(append, log) } else { Step::Empty(append.first_batch) };
         }
         if let Some(step) = self.refuse_start(append, *high_watermark, log) {
             return step;
         }
-        // One leader has written all of an epoch: where both logs have it, they have the same.
+        // An epoch has a single writer, so both logs agree wherever they have the same epoch.
         let is_same = log.epoch_at(append.from) == append.epoch;
         let same_to = if is_same { log.end_of_epoch_at(append.from).min(append.to) } else { append.from };
         let is_wrong = match append.is_empty() {
-            // The leader's log ended here. What it has appended since has its own epoch.
+            // The leader's log ended here, and anything it appended since has its own epoch.
             true => same_to < log.end && log.epoch_at(same_to) != append.leader_epoch,
             false => same_to < append.to.min(log.end),
         };
         if is_wrong {
-            assert!(log.epoch_at(same_to) < append.leader_epoch, "a leader does not contradict itself");
+            assert!(log.epoch_at(same_to) < append.leader_epoch, "records written in the current leader's epoch must never diverge from its log");
             if same_to < *high_watermark {
                 return Step::Contradicts(same_to);
             }
-            // Only an unclean leader can contradict what is compacted.
+            // Only an uncleanly elected leader can diverge inside the compacted range.
             return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Cut(same_to) };
         }
         if same_to < append.to {
@@ -92,20 +97,21 @@ impl Follower {
         }
         let matched = self.matched.map_or(append.to, |matched| matched.max(append.to));
         self.matched = Some(matched);
-        // R17.
+        // Replication R17: adopt the leader's high watermark only as far as the logs match.
         *high_watermark = append.high_watermark.min(matched).max(*high_watermark);
         if append.round != self.round {
-            // The leader may have missed what it was told.
+            // A new round: acknowledge again, because the leader may have missed the last acknowledgement.
             (self.round, self.told) = (append.round, None);
         }
         Step::Done
     }
 
-    /// What is to be done unless all that the log has before the append is known to be the leader's.
+    /// Checks that the log matches the leader's up to the append's first offset. Returns `None` if so, otherwise the
+    /// action to take.
     fn refuse_start(&self, append: &Append, high_watermark: i64, log: LogView<'_>) -> Option<Step> {
         let from = append.from;
         if from < log.start {
-            // What it has given up was committed: only an unclean leader can end before that.
+            // Deleted records were committed, so only an uncleanly elected leader's log can end before them.
             let is_ahead = append.is_empty() && self.matched.is_none();
             return Some(if is_ahead { Step::Empty(append.log_start) } else { Step::Answer(append.mismatch(log)) });
         }
@@ -113,7 +119,7 @@ impl Follower {
         let fits = match () {
             () if from > log.end => false,
             () if from == log.start => true,
-            // The leader has forgotten the epoch before its start.
+            // The leader no longer knows the epoch before its log start offset.
             () if from == append.log_start => is_known || (from < log.end && log.epoch_at(from) == append.epoch),
             () => {
                 if planted!(MatchOffsetOnly) {
@@ -122,16 +128,18 @@ impl Follower {
                 log.epoch_at(from - 1) == append.epoch_before
             }
         };
-        // R19: all that it has is given up, or was never committed.
+        // Replication R19: restart at the leader's log start. Every local record was then deleted by the leader or
+        // never committed.
         (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Answer(append.mismatch(log)) })
     }
 
-    /// Whether it has neither told its leader of any record, nor is about to.
+    /// Returns true if no append has matched in this epoch, so nothing has been or is about to be acknowledged.
     pub(super) fn has_promised_nothing(&self) -> bool {
         self.matched.is_none()
     }
 
-    /// From where to where it has the leader's log on stable storage, if that is news.
+    /// Returns the (start, end) offsets that are durable and match the leader, if they changed since the last
+    /// acknowledgement.
     pub(super) fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i64, i64)> {
         let mut matched = self.matched;
         if planted!(AckUnmatched) && self.leader >= 0 {
@@ -154,8 +162,9 @@ fn take(append: &Append, log: LogView<'_>) -> Step {
     }
 }
 
-/// The bounds that a log has once it takes batches of the append at its end; `None` if it could keep a value whose tombstone the leader
-/// has removed. Rules K4, K5 and K7 of the model `compaction`.
+/// Returns the compaction offsets that the log must have in order to take the append's batches. Returns `None` if the
+/// log could then keep a value whose tombstone the leader has removed. Implements compaction K4 (catch-up), K5
+/// (rebuild) and K7 (inheriting holes).
 fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     let (of_leader, end, mut own) = (append.bounds, log.end, log.bounds);
     let has_holes = end < of_leader.holes;
@@ -206,7 +215,8 @@ mod tests {
     use super::*;
     use crate::log::LeaderEpochs;
 
-    /// What a log from 0 to `end` has once it takes from a leader with those H, Q and D.
+    /// Returns the compaction offsets of a log spanning `0..end` after an append from a leader with the given offsets
+    /// (H, Q and D in the compaction model).
     fn after(own: CompactionBounds, end: i64, [holes, settled, gone]: [i64; 3]) -> Option<CompactionBounds> {
         let append = Append {
             leader_epoch: 0,
@@ -224,19 +234,21 @@ mod tests {
         inherited(&append, LogView { start: 0, end, durable_end: end, epochs: &LeaderEpochs::default(), bounds: own })
     }
 
-    /// K5. The second leader has removed nothing, and sends a value at 5 whose tombstone is at 8. The third has removed both.
+    /// Compaction K5 (rebuild). The second leader has removed nothing, and sends a value at 5 whose tombstone is at 8.
+    /// The third leader has removed both.
     #[test]
     fn a_rebuild_that_has_gone_on_from_a_less_clean_leader_does_not_miss_a_tombstone() {
-        let begun = after(CompactionBounds::default(), 0, [10, 10, 0]).expect("a blank log takes all");
-        let gone_on = after(begun, 4, [0, 0, 0]).expect("nobody has removed a tombstone");
-        assert_eq!(after(gone_on, 6, [10, 10, 9]), None, "it keeps a deleted value");
+        let begun = after(CompactionBounds::default(), 0, [10, 10, 0]).expect("an empty log must accept any leader");
+        let gone_on = after(begun, 4, [0, 0, 0]).expect("the rebuild must continue while no tombstone was removed");
+        assert_eq!(after(gone_on, 6, [10, 10, 9]), None, "the log must be reset, or it would keep a deleted value");
     }
 
-    /// K7. In the midst of its first pass a leader has holes, and has settled nothing.
+    /// Compaction K7 (inheriting holes). During its first compaction pass, a leader already has holes but no fully
+    /// compacted range.
     #[test]
     fn holes_are_known_before_their_pass_is_over() {
-        let own = after(CompactionBounds::default(), 2, [10, 0, 0]).expect("it catches up");
-        assert_eq!(own.holes, 10, "it would show a state that never was");
+        let own = after(CompactionBounds::default(), 2, [10, 0, 0]).expect("the follower must be able to catch up");
+        assert_eq!(own.holes, 10, "the follower must inherit the holes offset, or it could serve a state that never existed");
     }
 
     #[cfg(feature = "planted")]
@@ -249,7 +261,7 @@ mod tests {
         ];
         for (bug, case) in cases {
             plant(Some(bug));
-            assert!(std::panic::catch_unwind(case).is_err(), "nothing sees {bug:?}");
+            assert!(std::panic::catch_unwind(case).is_err(), "planted bug {bug:?} was not detected");
         }
     }
 }

@@ -1,32 +1,34 @@
-//! Whether a replica holds the others up: by how long it takes to have on stable storage what its leader has appended.
+//! Detects lagging replicas by measuring how long each takes to store the leader's appends durably.
 
 use std::time::Duration;
 
 use super::Patience;
 use crate::io::Instant;
 
-/// Who takes so many times as long as each of the others is slow,
+/// A replica is slow if it takes this many times longer than the slowest other in-sync replica.
 const SLOW_FACTOR: u32 = 8;
-/// unless that is less than this part of [`Patience::lag`]: a farther rack is no fault.
+/// A latency below [`ReplicationTimeouts::lag`] divided by this is never slow, so that a more distant rack is not
+/// penalized.
 const NEGLIGIBLE: u32 = 100;
-/// So many appends in a row have to be slow. One that takes more than this part of [`Patience::lag`] counts several times, but not for
-/// more than half of them: the slower a replica is, the fewer are measured.
+/// Consecutive slow appends needed to count as lagging. An append counts once for each such fraction of
+/// [`ReplicationTimeouts::lag`] that it takes, up to half the total, because a slower replica yields fewer samples.
 const SLOW_APPENDS: u32 = 10;
 
-/// See the module.
+/// Measures how long one replica takes to store the leader's appends, and decides whether it is lagging.
 #[derive(Debug, Default)]
 pub(super) struct Lateness {
-    /// An end of the leader's log that it has not reached, and since when it could have.
+    /// The measurement in progress: a leader log end offset that the replica has not reached, and when the wait began.
     owed: Option<(i64, Instant)>,
-    /// How long it took to reach the one before.
+    /// The result of the last completed measurement.
     took: Duration,
     is_judged: bool,
-    /// Since when it has been slow, when it last was, and how often.
+    /// The current streak of slow appends: its start, the time of the latest one, and their weighted count.
     slow: Option<(Instant, Instant, u32)>,
 }
 
 impl Lateness {
-    /// Notes what it owes from now on, if it has paid what it did.
+    /// Completes the current measurement if `durable_end` has reached its target, and starts a new one if the replica
+    /// is behind `log_end`.
     pub(super) fn note(&mut self, now: Instant, durable_end: i64, log_end: i64) {
         if let Some((_, since)) = self.owed.take_if(|(end, _)| *end <= durable_end) {
             (self.took, self.is_judged) = (now.since(since), false);
@@ -38,7 +40,8 @@ impl Lateness {
         self.took
     }
 
-    /// Holds what it has paid last, if that is news, against the time of the slowest other.
+    /// Compares the latest measurement, once, with the latency of the slowest other replica, and extends or ends the
+    /// slow streak.
     pub(super) fn compare(&mut self, now: Instant, of_others: Duration, patience: Patience) {
         if !std::mem::replace(&mut self.is_judged, true) {
             let is_slow = self.took > (of_others * SLOW_FACTOR).max(patience.lag / NEGLIGIBLE);
@@ -49,12 +52,14 @@ impl Lateness {
         }
     }
 
-    /// Whether it has owed something for twice as long as the leader waits: it is not slow, it stands.
+    /// Returns true if an append has been outstanding for twice the lag timeout, so the replica is stalled rather than
+    /// slow.
     pub(super) fn is_stuck(&self, now: Instant, patience: Patience) -> bool {
         self.owed.is_some_and(|(_, since)| now.since(since) > 2 * patience.lag)
     }
 
-    /// Whether it has owed something for longer than the leader waits, or has been slow for as long.
+    /// Returns true if an append has been outstanding for longer than the lag timeout, or the replica has been slow for
+    /// that long.
     pub(super) fn is_late(&self, now: Instant, patience: Patience) -> bool {
         let is_slow = |(since, last, count): (Instant, Instant, u32)| {
             count >= SLOW_APPENDS && last.since(since) > patience.lag && now.since(last) <= patience.lag
@@ -67,7 +72,7 @@ impl Lateness {
 mod tests {
     use super::*;
 
-    /// After nine seconds of appends that take so many milliseconds.
+    /// Returns the tracker and the time after nine seconds of appends with the given latencies in milliseconds.
     fn after(own_ms: u64, others_ms: u64) -> (Lateness, Instant) {
         let (mut lateness, mut now) = (Lateness::default(), Instant::default());
         for end in 0..(9_000 / own_ms) as i64 {
@@ -85,7 +90,7 @@ mod tests {
             [(100, 5, true), (100, 20, false), (40, 1, false), (1_000, 5, true), (4_500, 5, false)]
         {
             let (lateness, now) = after(own_ms, others_ms);
-            assert_eq!(lateness.is_late(now, Patience::default()), is_late, "{own_ms} beside {others_ms}");
+            assert_eq!(lateness.is_late(now, Patience::default()), is_late, "own latency {own_ms} ms, others {others_ms} ms");
         }
     }
 

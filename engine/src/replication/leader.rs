@@ -1,7 +1,9 @@
-//! A leader within one epoch: what each follower is sent, what is durable on all, and who should be in the ISR.
+//! Leader logic within one epoch: what to send to each follower, what is committed, and which followers belong in the
+//! ISR.
 //!
-//! The invariant (S9): it waits for everybody whom the controller could elect. So it waits for a follower from the moment that it
-//! asks for it, and until metadata says that no such request can be taken any more (R9).
+//! Invariant (replication S9): the leader waits for every replica that the controller could elect. It therefore waits
+//! for a follower from the moment it proposes adding it to the ISR, until a newer partition epoch shows that the
+//! proposal can no longer be accepted (R9). The ISR plus these proposed members is the maximal ISR.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,62 +15,64 @@ use super::{Committed, LogView, Metadata, Patience, Process};
 use crate::io::Instant;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 
-/// A follower that only lacks the newest metadata is tried again after this part of [`Patience::retry`].
+/// A follower that is not ready, usually because its metadata is behind, is retried after
+/// [`ReplicationTimeouts::retry`] divided by this.
 const SOON: u32 = 20;
 
-/// See the module.
+/// A leader's state within one epoch: follower progress, the pending ISR change and the health of its own disk.
 #[derive(Debug)]
 pub(super) struct Leader {
     own: Process,
     epoch: i32,
-    /// Where its log ended when it began to lead: all that can have been committed before is below.
+    /// The log end offset when this leadership began. Everything committed in earlier epochs is below it.
     pub epoch_start: i64,
     partition_epoch: i32,
-    /// With fewer in the ISR nothing is committed.
+    /// The effective minimum ISR size. Nothing is committed while the ISR is smaller.
     min_isr: usize,
-    /// Whether one without a seat may be elected, of which no follower would have to tell.
+    /// True if an unclean election is possible, which no follower would have to report to this leader.
     fears_unclean: bool,
     followers: Vec<Progress>,
     request: Option<Request>,
-    /// Of its own disk.
+    /// Tracks the flush latency of the leader's own disk.
     lateness: Lateness,
-    /// Since when it has had to refuse producers, when it last has, and where its log ended then.
+    /// The current streak of produces rejected because of the local disk: its start, the latest rejection, and the log
+    /// end offset at that time.
     hindered: Option<(Instant, Instant, i64)>,
-    /// It asks for no successor before.
+    /// No leadership handover is requested before this time.
     pub stays_until: Option<Instant>,
 }
 
-/// What was last asked of the controller in this partition epoch.
+/// The ISR change last proposed in this partition epoch, and when to resend it.
 #[derive(Debug)]
 struct Request {
     change: IsrChange,
     next_at: Instant,
 }
 
-/// What a leader knows of one process of a follower.
+/// The leader's view of one follower incarnation.
 #[derive(Debug)]
 struct Progress {
     process: Process,
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
-    /// Whether it was asked into the ISR in this partition epoch.
+    /// True if adding the follower to the ISR was proposed in this partition epoch.
     is_asked: bool,
-    /// Up to where it has this log on stable storage; `None` before it has said so.
+    /// The end offset that the follower has acknowledged as durable. `None` before its first acknowledgement.
     durable_end: Option<i64>,
-    /// Where its log begins, likewise.
+    /// The log start offset that the follower last acknowledged.
     durable_start: i64,
-    /// Where the next append begins.
+    /// The first offset of the next append to send.
     next: i64,
-    /// Grows whenever `next` is set anew: a mismatch or a refusal from before says nothing.
+    /// Incremented whenever `next` is reset, so that mismatches and rejections of earlier appends are ignored.
     round: u32,
-    /// The log start and high watermark that were last sent in this round.
+    /// The log start offset and high watermark last sent in this round.
     told: Option<(i64, i64)>,
-    /// Nothing is sent to it before.
+    /// Nothing is sent to the follower before this time.
     rests_until: Instant,
-    /// It is not asked into the ISR before.
+    /// The follower is not added back to the ISR before this time.
     out_until: Instant,
-    /// Whether it has said that it cannot store the partition.
+    /// True if the follower has reported that it cannot store the partition.
     is_hindered: bool,
     lateness: Lateness,
 }
@@ -111,7 +115,7 @@ impl Progress {
 }
 
 impl Leader {
-    /// One that has not been given its metadata yet.
+    /// Creates a leader with no followers. It commits nothing until `apply` provides the metadata.
     pub(super) fn new(own: Process, epoch: i32, epoch_start: i64) -> Leader {
         let (partition_epoch, min_isr, fears_unclean) = (NO_EPOCH, usize::MAX, true);
         Leader {
@@ -129,18 +133,20 @@ impl Leader {
         }
     }
 
-    /// R8, R9, R11.
+    /// Updates followers and the ISR from one image (replication R11). A new follower incarnation loses its progress
+    /// (R8), and a newer partition epoch ends the pending ISR change (R9).
     pub(super) fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, min_insync_replicas, allows_unclean_election } = metadata;
-        assert_eq!((state.leader, state.leader_epoch), (self.own.broker, self.epoch), "S8: an epoch has one leader");
-        assert!(state.partition_epoch >= self.partition_epoch, "images come in their order");
+        assert_eq!((state.leader, state.leader_epoch), (self.own.broker, self.epoch), "replication S8: a leader epoch must have only one leader");
+        assert!(state.partition_epoch >= self.partition_epoch, "the partition epoch must not decrease between images");
         let is_newer = state.partition_epoch > self.partition_epoch;
         let mut before = std::mem::take(&mut self.followers);
         for &broker in state.replicas.iter().filter(|broker| **broker != self.own.broker) {
             let process = Process { broker, incarnation: image.incarnation(broker).unwrap_or_default() };
             let known = before.iter().position(|known| known.process.broker == broker).map(|at| before.swap_remove(at));
             let is_asked = !is_newer && known.as_ref().is_some_and(|known| known.is_asked);
-            // Another process may have another disk. It may have answered in this round already, unheard.
+            // A new incarnation may have a different disk, so its progress is reset. It also needs a new round, as its
+            // responses in this one were ignored.
             let round = known.as_ref().map_or(0, |known| known.round.wrapping_add(1));
             let known = known.filter(|known| {
                 if planted!(AckWithoutIncarnation) {
@@ -165,12 +171,12 @@ impl Leader {
         self.request.take_if(|_| is_newer);
     }
 
-    /// The ISR as the metadata has it, but for the leader.
+    /// Returns the followers in the committed ISR.
     fn in_isr(&self) -> impl Iterator<Item = &Progress> {
         self.followers.iter().filter(|follower| follower.is_in_isr)
     }
 
-    /// The maximal ISR, but for the leader.
+    /// Returns the followers in the maximal ISR: committed members plus proposed additions.
     fn waited_for(&self) -> impl Iterator<Item = &Progress> {
         let is_asked_out = |it: &Progress| {
             self.request.as_ref().is_some_and(|asked| asked.change.isr.iter().all(|(id, _)| *id != it.process.broker))
@@ -203,19 +209,22 @@ impl Leader {
         self.in_isr().count() + 1 >= self.min_isr
     }
 
-    /// R7: what may be committed. Nothing while the ISR is too small, for then the ELR could be elected, and is not waited for.
+    /// Returns the offset that can be committed (replication R7: the lowest durable end in the maximal ISR). `None`
+    /// while under min ISR, because ELR members are then electable but not waited for.
     pub(super) fn durable_on_all(&self, log: LogView<'_>) -> Option<i64> {
         let ends = self.waited_for().map(|follower| follower.durable_end.unwrap_or(0));
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
-    /// R19: a member of the ELR may be elected too, and would show again what was deleted.
+    /// Returns the lowest durable log start offset. ELR members count too, because electing one would make deleted
+    /// records reappear (replication R19).
     pub(super) fn start_on_all(&self, log: LogView<'_>) -> i64 {
         let of_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
         self.waited_for().chain(of_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
     }
 
-    /// Of a fenced follower outside of the ISR nothing is expected before new metadata.
+    /// Returns true if there is outstanding work that needs periodic ticks. A fenced follower outside the ISR needs
+    /// none until the metadata changes.
     pub(super) fn is_restless(&self, high_watermark: i64, log: LogView<'_>) -> bool {
         let is_content = |it: &Progress| match it.is_in_isr {
             true => it.durable_end == Some(log.end) && !it.is_hindered && !it.has_news(high_watermark, log),
@@ -224,7 +233,8 @@ impl Leader {
         self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_content)
     }
 
-    /// Without a controller it goes on as long as it hears all who could take its place: each would tell it first.
+    /// Returns true if the leader may serve clients. Without a controller lease, it needs contact with every electable
+    /// follower, since any of them would fence it on taking over.
     pub(super) fn may_serve(&self, now: Instant, contacts: &Contacts) -> bool {
         let mut rivals = self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_asked).peekable();
         let is_sole_seat = rivals.peek().is_none();
@@ -240,7 +250,8 @@ impl Leader {
         self.followers.iter_mut().find(|follower| follower.process.broker == broker)
     }
 
-    /// R3: an append is empty only at the log's end.
+    /// Returns the next offsets to send to `broker`, if any are due. The range is empty only at the log end
+    /// (replication R3).
     pub(super) fn to_send(
         &self,
         now: Instant,
@@ -252,16 +263,17 @@ impl Leader {
         let next = follower.next.max(log.start);
         let offsets = (follower.has_news(high_watermark, log) && now >= follower.rests_until)
             .then(|| next..log.end_of_epoch_at(next));
-        // Damage may have taken a log's first records, and with them their epoch.
+        // Corruption may have destroyed the log's first records along with their epoch, which yields an empty range
+        // before the log end.
         offsets.filter(|offsets| !offsets.is_empty() || next == log.end)
     }
 
     pub(super) fn send(&mut self, broker: i32, offsets: Range<i64>, committed: Committed, log: LogView<'_>) -> Append {
         let leader_epoch = self.epoch;
-        let follower = self.follower(broker).expect("it has something to send to it");
-        assert_eq!(offsets.start, follower.next.max(log.start), "appends follow each other");
-        assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append is of one epoch");
-        assert!(offsets.start < offsets.end || offsets.start == log.end, "R3: an empty append says that the log ends");
+        let follower = self.follower(broker).expect("an append must be addressed to a known follower");
+        assert_eq!(offsets.start, follower.next.max(log.start), "an append must start at the follower's next offset");
+        assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append must not span leader epochs");
+        assert!(offsets.start < offsets.end || offsets.start == log.end, "replication R3: an empty append is allowed only at the log end offset");
         (follower.next, follower.told) = (offsets.end, Some((log.start, committed.high_watermark)));
         Append {
             leader_epoch,
@@ -278,7 +290,7 @@ impl Leader {
         }
     }
 
-    /// An empty append costs nothing, and its answer says where to go on.
+    /// Starts a new round with an empty append at the log end. It is cheap, and the response tells where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
         self.follower(broker).into_iter().for_each(|follower| follower.go_on_from(log.end));
     }
@@ -287,7 +299,8 @@ impl Leader {
         self.follower(broker).into_iter().for_each(|follower| follower.rests_until = until);
     }
 
-    /// R8: only what the registered process says in this epoch counts.
+    /// Updates a follower's progress from its response (replication R8: only responses of the registered incarnation in
+    /// this epoch count).
     pub(super) fn on_answer(
         &mut self,
         now: Instant,
@@ -308,9 +321,10 @@ impl Leader {
         match answer {
             Answer::Durable(of, start, end) if *of == epoch => {
                 follower.durable_start = *start;
-                // R19: it can follow the start only once it has all up to there.
+                // Resend the log start offset: a follower can adopt it only once it has the records up to there
+                // (replication R19).
                 follower.told.take_if(|_| *start < log.start && *end >= log.start);
-                assert!(*end <= log.end, "a follower has matched {end}, and the log ends at {}", log.end);
+                assert!(*end <= log.end, "a follower acknowledged offset {end}, beyond the log end offset {}", log.end);
                 follower.is_hindered &= follower.durable_end >= Some(*end) && *end < log.end;
                 follower.durable_end = follower.durable_end.max(Some(*end));
                 follower.note_owed(now, log.end);
@@ -336,7 +350,7 @@ impl Leader {
         self.hindered = Some((since, now, log.end));
     }
 
-    /// Lets time pass for all replicas, and holds each against the others that are in sync.
+    /// Updates the lag measurement of every replica, and compares each with the other in-sync replicas.
     pub(super) fn judge_lateness(&mut self, now: Instant, log: LogView<'_>, patience: Patience) {
         self.on_durable(now, log);
         self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
@@ -351,7 +365,8 @@ impl Leader {
         self.lateness.compare(now, slowest_but(self, self.own.broker), patience);
     }
 
-    /// R24: asks that another member lead, if its own disk takes nothing or holds all up. Gives whether it has.
+    /// Proposes handing leadership to a healthy ISR member if the local disk rejects writes or lags (replication R24).
+    /// Returns true if it did.
     pub(super) fn ask_for_successor(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> bool {
         let is_hindered =
             self.hindered.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= patience.retry);
@@ -367,7 +382,8 @@ impl Leader {
         true
     }
 
-    /// One request at a time, again and again until a newer partition epoch is applied.
+    /// Returns the ISR change to send now, if any. Only one is outstanding at a time, and it is resent until a newer
+    /// partition epoch is applied.
     pub(super) fn isr_change(
         &mut self,
         now: Instant,
@@ -394,10 +410,11 @@ impl Leader {
         Some(request.change.clone())
     }
 
-    /// The followers that should be in the ISR, if these are others than it has.
+    /// Returns the followers that should be in the ISR, or `None` if that is the current set.
     fn wanted_isr(&self, now: Instant, committed: Range<i64>, patience: Patience) -> Option<Vec<i32>> {
         let Range { start, end: high_watermark } = committed;
-        // R10. The high watermark that a new leader knows may be behind the true one.
+        // Replication R10: a follower must also reach the epoch start offset, because a new leader's high watermark may
+        // be behind the true one.
         let mut needed = high_watermark.max(self.epoch_start);
         if planted!(ExpandBehindEpochStart) {
             needed = high_watermark;
@@ -406,15 +423,17 @@ impl Leader {
             needed = 0;
         }
         let belongs = |it: &&Progress| {
-            // R19: as a leader it would show again what was deleted.
+            // Replication R19: it must also have adopted the log start offset, or deleted records would reappear if it
+            // were elected.
             let has_all = it.durable_end >= Some(needed);
             let has_caught_up = it.durable_start >= start && has_all && !it.is_late(now, patience);
-            // Producers that waited for it would keep the memory of requests from those of other topics.
+            // Remove a stalled follower even below min ISR: produces waiting for it would tie up request memory that
+            // other topics need.
             let takes_nothing = it.is_hindered || it.lateness.is_stuck(now, patience);
             !takes_nothing && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
         };
         let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
-        // Slowness alone does not take the ISR below its minimum: then nothing at all would be committed.
+        // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits.
         while wanted.len() >= self.min_isr
             && let Some(late) = wanted.iter().position(|it| it.is_late(now, patience))
         {
@@ -435,8 +454,8 @@ impl Leader {
         }
     }
 
-    /// R9: a copy of a refused request may still be under way, and be taken. Only a newer partition epoch ends that; asking for the
-    /// ISR that there is brings one.
+    /// Withdraws a rejected ISR change by proposing the current ISR, which bumps the partition epoch. Until then a
+    /// resent copy of the rejected request could still be accepted (replication R9).
     pub(super) fn withdraw(&mut self, refused: &IsrChange) {
         if planted!(NoWithdraw) {
             return;
@@ -461,7 +480,7 @@ mod tests {
 
     const FOLLOWER: Process = Process { broker: 2, incarnation: Uuid::ZERO };
 
-    /// Its log has the offsets from 5 to 10; its follower has them from `start` on.
+    /// Runs `test` with a leader whose log spans offsets `5..10` and a follower whose log spans `start..10`.
     fn with_follower_from(start: i64, test: impl FnOnce(&mut Leader, LogView<'_>)) {
         let mut epochs = LeaderEpochs::default();
         epochs.assign(0, 0);

@@ -1,4 +1,5 @@
-//! What leaders and followers send each other. One message is about many partitions; who sends it, its frame says.
+//! Replication messages between leaders and followers. One message covers many partitions. The enclosing frame
+//! identifies the sender.
 
 use bytes::Bytes;
 
@@ -6,42 +7,44 @@ use super::LogView;
 use crate::link::field::{Encoder, Field, fields, variants};
 use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
 
-/// The body of a frame between two brokers' cores.
+/// A replication message between the shards of two brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// From a leader: each with its batches, as they lie in the log.
+    /// From a leader: an append header per partition, with the batches exactly as stored in the log.
     Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
-    /// From a follower.
+    /// From a follower: responses to appends, per partition.
     Answers(Vec<(PartitionId, Answer)>),
-    /// The sender lives, and has sent all fences that it knows of.
+    /// The sender is alive and has sent all its pending fencing responses.
     KeepAlive,
 }
 variants!(Message { 1 => Appends(appends), 2 => Answers(answers), 3 => KeepAlive });
 
-/// What a leader says with some batches, or without any (R3). It is true whenever it arrives, and however often.
+/// The header of a leader's append, sent with zero or more batches. It stays valid if delayed or delivered twice
+/// (replication R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Append {
-    /// The epoch in which the sender leads.
+    /// The sender's leader epoch.
     pub leader_epoch: i32,
-    /// The last one that began uncleanly.
+    /// The latest leader epoch that began with an unclean election.
     pub unclean_epoch: i32,
-    /// Comes back with a mismatch or a refusal.
+    /// The leader's attempt counter for this follower. Mismatch and rejection responses echo it, so that stale ones can
+    /// be ignored.
     pub round: u32,
-    /// The epoch that wrote the offset before `from`.
+    /// The leader epoch of the record just before `from`.
     pub epoch_before: i32,
-    /// The epoch that wrote all of the batches.
+    /// The leader epoch of all batches in this append.
     pub epoch: i32,
-    /// The first offset. If there are none, the leader's log ended here.
+    /// The first offset. In an empty append, the leader's log end offset at the time of sending.
     pub from: i64,
-    /// Where its first batch begins: before `from` if a log has been made to begin within that batch.
+    /// Base offset of the first batch. Lower than `from` if a log start offset lies inside that batch.
     pub first_batch: i64,
-    /// One past the last offset.
+    /// The end offset, exclusive.
     pub to: i64,
-    /// All below is committed.
+    /// The leader's high watermark.
     pub high_watermark: i64,
-    /// Where the leader's log begins.
+    /// The leader's log start offset.
     pub log_start: i64,
-    /// How far it is compacted.
+    /// The offsets up to which the leader's log has been compacted.
     pub bounds: CompactionBounds,
 }
 fields!(Append {
@@ -59,12 +62,12 @@ fields!(Append {
 });
 
 impl Append {
-    /// Whether it has no offsets.
+    /// Returns true if the append covers no offsets.
     pub fn is_empty(&self) -> bool {
         self.from == self.to
     }
 
-    /// The answer of who cannot take it now.
+    /// Returns the response of a follower that cannot accept this append now.
     pub fn refused(&self, why: Hindrance) -> Answer {
         Answer::Refused((self.leader_epoch, self.round), why)
     }
@@ -74,16 +77,17 @@ impl Append {
     }
 }
 
-/// What a follower says.
+/// A follower's response to appends for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// In this leader epoch it has the leader's log on stable storage from the one offset up to the other.
+    /// `(leader epoch, start, end)`: the follower has this offset range of the leader's log on stable storage.
     Durable(i32, i64, i64),
-    /// An append of this (leader epoch, round) does not continue its log, which begins and ends there and has these epochs.
+    /// The append of this (leader epoch, round) does not continue the follower's log. Carries that log's start offset,
+    /// end offset and leader epochs.
     Mismatch((i32, u32), i64, i64, LeaderEpochs),
-    /// It could not take an append of this (leader epoch, round).
+    /// The follower could not accept the append of this (leader epoch, round), for the given reason.
     Refused((i32, u32), Hindrance),
-    /// It knows this leader epoch: who leads in an older one does not any more.
+    /// The follower knows this leader epoch, so a leader of an older epoch must step down.
     Fenced(i32),
 }
 variants!(Answer {
@@ -93,12 +97,13 @@ variants!(Answer {
     4 => Fenced(epoch),
 });
 
-/// Why a follower cannot take an append.
+/// Why a follower rejects an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// Its metadata does not have the partition yet, or its own registration; or its log is being made ready.
+    /// A transient condition: the follower's metadata does not have the partition or its own registration yet, or its
+    /// log is being truncated or reset.
     NotReady,
-    /// Its disk is full, or the partition's files cannot be written: nobody is to wait for it.
+    /// The follower's disk is full or the partition's files are unwritable. The leader should stop waiting for it.
     Storage,
 }
 variants!(Hindrance { 1 => NotReady, 2 => Storage });

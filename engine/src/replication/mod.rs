@@ -1,13 +1,14 @@
-//! Replication: what one replica of a partition decides, by the rules of the model `replication`.
+//! The ISR replication protocol, as a state machine for one replica of one partition.
 //!
-//! A [`Replica`] is told what the metadata says, what its peers send, and where its log ends; it says what is to be sent,
-//! appended or cut off, and what is committed. The leader pushes ([`leader`]), a follower takes or refuses ([`follower`]), and
-//! [`contacts`] says whether a leader may go on without a controller. Knows no files, clocks or connections.
+//! A [`Replica`] is fed metadata, peer messages and the offsets of its log. It decides what to send, append or
+//! truncate, and what is committed. The [`leader`] pushes batches, a [`follower`] accepts or rejects them, and
+//! [`lease`] decides whether a leader may keep serving without a controller. The module does no I/O and reads no clock.
 //!
-//! The invariant: below the high watermark a log holds what every seat has on stable storage, and is never cut, unless an unclean
-//! election has voided that first.
+//! Invariant: the records below the high watermark are on stable storage on every electable replica (ISR or ELR
+//! member). They are never truncated, except after an unclean election.
 //!
-//! A follower of a compacted log goes by the rules of the model `compaction`. No model has a log that begins above 0 (R19).
+//! Rules cited as R and S come from the `replication` model, and K from the `compaction` model; see
+//! engine/docs/replication.md. Log start offsets above 0 (R19) are not modelled.
 
 pub mod contacts;
 mod follower;
@@ -30,65 +31,66 @@ pub use follower::Step;
 use leader::Leader;
 use message::{Answer, Append};
 
-/// The time for which a leader stays although it cannot store is doubled so often.
+/// Maximum number of times that the backoff between leadership handovers is doubled.
 const LONGEST_STAY: u32 = 6;
 
-/// A replica's log, as it is now.
+/// The current offsets and leader epochs of a replica's log.
 #[derive(Debug, Clone, Copy)]
 pub struct LogView<'a> {
-    /// Its first offset.
+    /// The log start offset.
     pub start: i64,
-    /// One past its last offset.
+    /// The log end offset, exclusive.
     pub end: i64,
-    /// All below is on stable storage (R2).
+    /// All offsets below this are on stable storage (replication R2: the contiguous flushed prefix).
     pub durable_end: i64,
-    /// Which epoch wrote what.
+    /// The leader epoch in which each offset was written.
     pub epochs: &'a LeaderEpochs,
-    /// How far it is compacted.
+    /// The offsets up to which the log has been compacted.
     pub bounds: CompactionBounds,
 }
 
 impl LogView<'_> {
-    /// The epoch that wrote the offset; [`NO_EPOCH`] if the log does not have it.
+    /// Returns the leader epoch in which `offset` was written, or [`NO_EPOCH`] if it is not in the log.
     fn epoch_at(&self, offset: i64) -> i32 {
         self.epochs.epoch_of(offset).filter(|_| offset < self.end).unwrap_or(NO_EPOCH)
     }
 
-    /// Where the epoch ends that wrote the offset; the offset itself if the log does not have it.
+    /// Returns the end offset of the epoch that contains `offset`, or `offset` itself if it is not in the log.
     fn end_of_epoch_at(&self, offset: i64) -> i64 {
         self.epochs.end_of(self.epoch_at(offset), self.end).1.max(offset)
     }
 }
 
-/// What one image says of a partition.
+/// A partition's metadata, all taken from the same image.
 #[derive(Clone, Copy)]
 pub struct Metadata<'a> {
-    /// The image.
+    /// The metadata image.
     pub image: &'a MetadataImage,
-    /// The partition in it.
+    /// The partition's state in `image`.
     pub state: &'a PartitionState,
-    /// Its topic's `min.insync.replicas` in it.
+    /// The topic's effective `min.insync.replicas`.
     pub min_insync_replicas: Option<usize>,
-    /// And its `unclean.leader.election.enable`.
+    /// The topic's effective `unclean.leader.election.enable`.
     pub allows_unclean_election: bool,
 }
 
-/// A process: a broker between a start and its end.
+/// Identifies one run of a broker process, from its startup to its exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     /// The broker's id.
     pub broker: i32,
-    /// Another one at each start.
+    /// A random id generated at each startup.
     pub incarnation: Uuid,
 }
 
-/// How long a leader waits.
+/// The timeouts that a partition leader applies to replication.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// A follower that takes longer for what the leader has is asked out of the ISR, and so is one that is far slower than the
-    /// others for as long. A leader that is such asks for a successor.
+    /// `replica.lag.time.max.ms`. A follower is removed from the ISR if it takes longer than this to store an append,
+    /// or is far slower than the others for this long. A leader in that condition hands over leadership.
     pub lag: Duration,
-    /// Before it tries again what was refused or not answered, and before it asks back whom it has asked out.
+    /// Delay before retrying a rejected or unanswered request, and before adding a just-removed follower back to the
+    /// ISR.
     pub retry: Duration,
 }
 
@@ -98,24 +100,26 @@ impl Default for Patience {
     }
 }
 
-/// One partition on one broker.
+/// The replication state machine of one partition on one broker.
 ///
-/// It has no role until it is given metadata with its own registration (R4). From then on each newer leader epoch makes it leader
-/// or follower, be it learnt from metadata or from an append. A leader that is told of a newer one follows nobody until then.
+/// It has no role until it applies metadata that contains this incarnation's registration (replication R4). From then
+/// on, each newer leader epoch, learned from metadata or from an append, makes it leader or follower. A leader fenced
+/// by a follower's response steps down, and has no leader until it learns the new epoch in one of those ways.
 #[derive(Debug)]
 pub struct Replica {
     own: Process,
-    /// The newest leader epoch that it knows.
+    /// The highest leader epoch that this replica knows.
     epoch: i32,
     committed: Committed,
     role: Role,
-    /// The leader epoch of the newest image.
+    /// The leader epoch in the latest applied metadata image.
     applied_epoch: i32,
-    /// Whether that gives it no seat.
+    /// True if the latest image has this replica in neither the ISR nor the ELR.
     is_seatless: bool,
-    /// Those that it has followed and that may not know that this is over.
+    /// Former leaders of this replica that may not know yet that they were replaced.
     deposed: Vec<i32>,
-    /// How often it has asked for a successor since it last led and appended something.
+    /// Number of leadership handovers requested since this replica last appended records as leader. Determines the
+    /// handover backoff.
     handovers: u32,
 }
 
@@ -127,9 +131,10 @@ enum Role {
 }
 
 impl Replica {
-    /// As a start finds it (R12).
+    /// Creates a replica from its recovered log and checkpointed high watermark (replication R12: no role after a
+    /// restart).
     pub fn new(own: Process, checkpointed: Committed, log: LogView<'_>) -> Replica {
-        assert_eq!(log.durable_end, log.end, "what a start has found is flushed before it is believed");
+        assert_eq!(log.durable_end, log.end, "a recovered log must be fully durable before it is replicated");
         let committed =
             Committed { high_watermark: checkpointed.high_watermark.clamp(log.start, log.end), ..checkpointed };
         Replica {
@@ -144,7 +149,7 @@ impl Replica {
         }
     }
 
-    /// Takes all that an image says at once (R11). Images come in their order, and some may be left out.
+    /// Applies a metadata image (replication R11: as a whole). Images must come in order, but some may be skipped.
     pub fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, .. } = metadata;
         let mut is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
@@ -152,7 +157,7 @@ impl Replica {
             is_registered = true;
         }
         if !is_registered {
-            // Either it is older than this process, or another one has taken its place.
+            // The image predates this incarnation's registration, or another incarnation has replaced it.
             self.role = Role::Unregistered;
             return;
         }
@@ -160,7 +165,7 @@ impl Replica {
         let is_first = matches!(self.role, Role::Unregistered);
         (self.applied_epoch, self.is_seatless) =
             (state.leader_epoch, state.seats().all(|seat| seat != self.own.broker));
-        assert!(!is_first || state.leader_epoch >= self.epoch, "a log has no epoch from after its registration");
+        assert!(!is_first || state.leader_epoch >= self.epoch, "the log must not contain a leader epoch newer than the broker's registration");
         if is_first || state.leader_epoch > self.epoch {
             self.begin_epoch(state.leader_epoch, state.leader);
             if state.leader == self.own.broker {
@@ -181,7 +186,8 @@ impl Replica {
         (self.epoch, self.role) = (epoch, Role::Follower(Follower::new(leader)));
     }
 
-    /// R22: what was committed before an unclean election says nothing of the logs after it.
+    /// Resets the high watermark on seeing a newer unclean epoch (replication R22: an unclean election voids what was
+    /// committed before).
     fn pass_unclean(&mut self, unclean_epoch: i32, log: LogView<'_>) {
         if unclean_epoch > self.committed.unclean_epoch {
             let mut high_watermark = log.start;
@@ -192,12 +198,12 @@ impl Replica {
         }
     }
 
-    /// The newest leader epoch that it knows: a leader appends in it (R1).
+    /// Returns the highest known leader epoch. A leader appends in this epoch (replication R1).
     pub fn epoch(&self) -> i32 {
         self.epoch
     }
 
-    /// Who leads in that epoch, if anybody does.
+    /// Returns the broker id of the current epoch's leader, or `None` if there is none or it is unknown.
     pub fn leader(&self) -> Option<i32> {
         match &self.role {
             Role::Unregistered => None,
@@ -206,13 +212,14 @@ impl Replica {
         }
     }
 
-    /// What it knows to be committed: who waits for all replicas is answered when this has passed its records (R7).
+    /// Returns the high watermark and its unclean epoch. An acks=all produce completes when the high watermark passes
+    /// its records (replication R7).
     pub fn committed(&self) -> Committed {
         self.committed
     }
 
-    /// One past the last offset that readers may be shown (R17). `None` without a role, and of a leader that may still be behind what
-    /// the one before it has shown: OFFSET_NOT_AVAILABLE.
+    /// Returns the end offset visible to consumers. `None`, which means `OFFSET_NOT_AVAILABLE`, if the replica has no
+    /// role or is a new leader whose high watermark is still below its epoch's start offset (replication R17).
     pub fn visible_end(&self, log: LogView<'_>) -> Option<i64> {
         let high_watermark = self.committed.high_watermark;
         match &self.role {
@@ -228,44 +235,49 @@ impl Replica {
     }
 }
 
-/// The leader's side. A replica that does not lead does nothing here.
+/// Leader operations. They have no effect on a replica that is not the leader.
 impl Replica {
-    /// Whether it is the leader.
+    /// Returns true if this replica is the leader.
     pub fn leads(&self) -> bool {
         self.leading().is_some()
     }
 
-    /// Whether it leads, and knows that nobody else can have been elected, or cannot be told so by anybody.
+    /// Returns true if this replica is the leader and may accept produce requests: its controller lease is valid, or it
+    /// is in contact with every replica that could replace it.
     pub fn takes_produce(&self, now: Instant, contacts: &Contacts) -> bool {
         self.leading().is_some_and(|leader| leader.may_serve(now, contacts))
     }
 
-    /// Whether there are enough in the ISR to commit anything; if not, acks=all is refused with NOT_ENOUGH_REPLICAS.
+    /// Returns true if this is the leader and the ISR is large enough to commit. Otherwise acks=all is rejected with
+    /// `NOT_ENOUGH_REPLICAS`.
     pub fn has_enough_replicas(&self) -> bool {
         self.leading().is_some_and(Leader::has_enough_replicas)
     }
 
-    /// Those without whom nothing is committed.
+    /// Returns the brokers that must store a record before it is committed: the maximal ISR, including the leader.
     pub fn awaited(&self) -> impl Iterator<Item = i32> {
         self.leading().into_iter().flat_map(Leader::awaited)
     }
 
-    /// Where the log begins on all of these, and on the ELR (R19).
+    /// Returns the lowest durable log start offset over the maximal ISR and the ELR (replication R19: deleted records
+    /// must not reappear after an election).
     pub fn start_on_all(&self, log: LogView<'_>) -> i64 {
         self.leading().map_or(0, |leader| leader.start_on_all(log))
     }
 
-    /// How many records a follower lacks on stable storage; of one that has not answered in this epoch, at least.
+    /// Returns the number of offsets that `follower` has not stored durably. A lower estimate if it has not responded
+    /// in this epoch.
     pub fn lag_of(&self, follower: i32, log: LogView<'_>) -> i64 {
         self.leading().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
     }
 
-    /// Whether anything is to be sent or asked if only time passes.
+    /// Returns true if the leader has outstanding work that needs periodic ticks: appends to send or a possible ISR
+    /// change.
     pub fn is_restless(&self, log: LogView<'_>) -> bool {
         self.leading().is_some_and(|leader| leader.is_restless(self.committed.high_watermark, log))
     }
 
-    /// Its own durable end has moved.
+    /// Handles an advance of the local durable end offset, which may advance the high watermark.
     pub fn on_durable(&mut self, now: Instant, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_durable(now, log);
@@ -273,59 +285,62 @@ impl Replica {
         self.advance(log);
     }
 
-    /// It has had to refuse a producer because of its own disk.
+    /// Records that the leader rejected a produce because of its own disk.
     pub fn on_hindered(&mut self, now: Instant, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_hindered(now, log);
         }
     }
 
-    /// The offsets that are to go to a follower next, all of one epoch. They are none if it is only to be told where the log ends, and
-    /// what is committed.
+    /// Returns the offsets to send to `follower` next, all within one leader epoch, or `None` if nothing is due. An
+    /// empty range asks for an append that carries only the log end offset and high watermark.
     pub fn to_send(&self, now: Instant, follower: i32, log: LogView<'_>) -> Option<Range<i64>> {
         self.leading()?.to_send(now, follower, self.committed.high_watermark, log)
     }
 
-    /// The append of what [`Replica::to_send`] has just said, or of as many of its batches as end at `offsets.end`.
+    /// Builds the append for the range just returned by [`Replica::to_send`], or for a prefix of it that ends at a
+    /// batch boundary, and marks it as sent.
     ///
     /// # Panics
-    /// If it has not said so.
+    /// If `offsets` is not such a range.
     pub fn send(&mut self, follower: i32, offsets: Range<i64>, log: LogView<'_>) -> Append {
-        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader has something to send") };
+        let Role::Leader(leader) = &mut self.role else { unreachable!("only a leader can send appends") };
         leader.send(follower, offsets, self.committed, log)
     }
 
-    /// What was under way to a follower, or from it, may be lost.
+    /// Probes the position of `follower` again after a lost connection, since messages in either direction may have
+    /// been dropped.
     pub fn on_link_broken(&mut self, follower: i32, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.probe_again(follower, log);
         }
     }
 
-    /// Nothing is to be sent to a follower before `until`.
+    /// Pauses sending to `follower` until `until`.
     pub fn rest(&mut self, follower: i32, until: Instant) {
         if let Role::Leader(leader) = &mut self.role {
             leader.rest(follower, until);
         }
     }
 
-    /// Takes what a follower says.
+    /// Handles a follower's response to an append.
     pub fn on_answer(&mut self, now: Instant, from: Process, answer: &Answer, log: LogView<'_>, patience: Patience) {
         let Role::Leader(leader) = &mut self.role else { return };
         match answer {
-            // The epoch stays: the newer one may be its own again, which it takes up only from metadata.
+            // Step down but keep the epoch: this broker may lead the newer one too, and may only learn that from
+            // metadata.
             Answer::Fenced(epoch) if *epoch > self.epoch => self.role = Role::Follower(Follower::new(NO_LEADER)),
             _ => leader.on_answer(now, from, answer, log, patience),
         }
         self.advance(log);
     }
 
-    /// What is to be asked of the controller now. To be called when followers have answered, and some times within
-    /// [`Patience::retry`] while any is behind or a request is open.
+    /// Returns the ISR change to send to the controller now, if any. Call it after follower responses, and several
+    /// times per [`ReplicationTimeouts::retry`] while a follower lags or a request is outstanding.
     pub fn isr_change(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> Option<IsrChange> {
         let Role::Leader(leader) = &mut self.role else { return None };
         leader.judge_lateness(now, log, patience);
-        // Where all disks are full, leaders would take turns for ever.
+        // Back off exponentially. If all disks are full, leadership would otherwise rotate forever.
         let stay = patience.lag * ((1 << self.handovers.min(LONGEST_STAY)) - 1);
         leader.stays_until.get_or_insert(now + stay);
         if leader.ask_for_successor(now, log, patience) {
@@ -337,7 +352,8 @@ impl Replica {
         change
     }
 
-    /// The controller has refused that. If it agrees, only the metadata tells (R9).
+    /// Handles the controller's rejection of an ISR change. An accepted change takes effect only through metadata
+    /// (replication R9).
     pub fn on_isr_change_refused(&mut self, refused: &IsrChange) {
         if let Role::Leader(leader) = &mut self.role {
             leader.withdraw(refused);
@@ -355,10 +371,10 @@ impl Replica {
     }
 }
 
-/// The follower's side.
+/// Follower operations.
 impl Replica {
-    /// What is to be done with an append from `leader`. After a change of the log it is to be called again with the same one, until
-    /// it is done. Who cannot make the change answers [`Append::refused`].
+    /// Decides how to handle an append from `leader`. After making the requested change to the log, call again with the
+    /// same append until it is done. If the change cannot be made, respond with [`Append::rejected`].
     pub fn on_append(&mut self, leader: i32, append: &Append, log: LogView<'_>) -> Step {
         let mut is_unregistered = matches!(self.role, Role::Unregistered);
         if planted!(UnregisteredFollows) {
@@ -380,14 +396,15 @@ impl Replica {
         if !planted!(UncleanNotInAppend) {
             self.pass_unclean(append.unclean_epoch, log);
         }
-        let Role::Follower(follower) = &mut self.role else { unreachable!("S8: an epoch has one leader") };
-        assert_eq!(follower.leader, leader, "S8: an epoch has one leader");
+        let Role::Follower(follower) = &mut self.role else { unreachable!("replication S8: a leader epoch must have only one leader") };
+        assert_eq!(follower.leader, leader, "replication S8: a leader epoch must have only one leader");
         let mut may_differ = follower.may_differ_in_holes(append, log);
         if planted!(HolesKeptAcrossUnclean) {
             may_differ = false;
         }
         if may_differ {
-            // K10. A seat has been through that since, which only an image of this epoch can tell.
+            // Compaction K10: after an unclean election, a replica that is not electable restarts with an empty log. An
+            // electable one has done so already. Only an image of this epoch tells which applies.
             if self.applied_epoch < self.epoch {
                 return Step::Answer(append.refused(message::Hindrance::NotReady));
             } else if self.is_seatless {
@@ -397,40 +414,43 @@ impl Replica {
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
-    /// Whether it follows a leader, and the newest image has it in the ISR or ELR.
+    /// Returns true if this replica follows a leader and is in the ISR or ELR in the latest image.
     pub fn follows_with_seat(&self) -> bool {
         !self.leads() && self.leader().is_some() && !self.is_seatless
     }
 
-    /// Whether it has no seat, and none can be on its way: then it may give up what it has. A leader only asks for who has answered in
-    /// its epoch.
+    /// Returns true if the log may be discarded: the replica is not electable, and no request to add it to the ISR can
+    /// be in flight. A leader only proposes followers that have acknowledged in its epoch.
     pub fn may_give_up_log(&self) -> bool {
         self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
-    /// Whether the newest image gives it no seat, and it has promised nothing in the newest epoch.
+    /// Returns true if this follower is not electable in the latest image and has acknowledged nothing in the current
+    /// epoch.
     pub fn is_unknown_to_leaders(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing()) && self.is_seatless
     }
 
-    /// Its log was emptied.
+    /// Resets the high watermark and follower state after the log was emptied.
     pub fn on_emptied(&mut self, log: LogView<'_>) {
         self.committed.high_watermark = log.start;
         match &mut self.role {
             Role::Follower(follower) => *follower = Follower::new(follower.leader),
             Role::Unregistered => {}
-            Role::Leader(_) => unreachable!("a leader keeps its log"),
+            Role::Leader(_) => unreachable!("a leader's log must never be emptied"),
         }
     }
 
-    /// What its leader has not been told yet of its durable end. To be called after appends, and when that end has moved.
+    /// Returns the leader's id and an acknowledgement, if the durable range has changed since the last one. Call it
+    /// after appends and when the durable end offset advances.
     pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, Answer)> {
         let Role::Follower(follower) = &mut self.role else { return None };
         let (start, end) = follower.acknowledge(log)?;
         Some((follower.leader, Answer::Durable(self.epoch, start, end)))
     }
 
-    /// What former leaders are to be told before this broker's next keep-alive, by which they would go on without a controller.
+    /// Takes the fencing responses owed to former leaders. They must be sent before this broker's next keep-alive,
+    /// which would let those leaders keep serving without a controller.
     pub fn fences(&mut self) -> impl Iterator<Item = (i32, Answer)> {
         let epoch = self.epoch;
         self.deposed.drain(..).map(move |leader| (leader, Answer::Fenced(epoch)))

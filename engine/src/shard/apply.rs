@@ -1,4 +1,4 @@
-//! From the metadata to partitions: what an image says becomes what this core has.
+//! Applies metadata images to a shard: creates, reconfigures and removes partitions to match each image.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,24 +24,24 @@ use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
 use crate::protocol::{ErrorCode, Uuid};
 
-/// Images that are to be applied, in their order.
+/// FIFO queue of metadata images waiting to be applied.
 #[derive(Default)]
 pub(super) struct Applies {
     pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
     pub(super) bell: Bell,
-    /// Whether some partitions have seen a newer image than the shard's.
+    /// True while an image is being applied, when some partitions reflect a newer image than the shard's.
     is_busy: Cell<bool>,
 }
 
 impl Applies {
-    /// Completes when all partitions have been given the shard's image, and none a newer one.
+    /// Waits until no image is being applied, so that every partition reflects exactly the shard's current image.
     pub(super) async fn idle(&self) {
         self.bell.until(|| (!self.is_busy.get()).then_some(())).await;
     }
 }
 
 impl Shard {
-    /// Applies images in their order, for ever.
+    /// Task that applies queued metadata images in order. Never returns.
     pub(super) async fn apply_images(self: &Rc<Shard>) {
         loop {
             let ((image, delta), reply) =
@@ -53,9 +53,9 @@ impl Shard {
                     self.count_partitions();
                     self.coordinators.open_coordinators(&image, &delta);
                 }
-                Err(error) => self.context.failure.set(format!("a change of topics failed on disk: {error}")),
+                Err(error) => self.context.failure.set(format!("disk error while applying a topic change: {error}")),
             }
-            // Meanwhile somebody may have made one by the image before.
+            // Another task may have created a replication link from the previous image in the meantime.
             if self.cluster.is_some() && delta.has_brokers {
                 self.retarget_links(&image);
             }
@@ -66,8 +66,8 @@ impl Shard {
         }
     }
 
-    /// Makes the shard's partitions those of the image: removed ones first, for a name may be used again. What the delta does
-    /// not name is what it was.
+    /// Updates the shard's partitions to match `image`. Deleted topics are removed first because their names may be
+    /// reused. Anything not listed in `delta` is assumed unchanged.
     async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
         let gone: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
         if !gone.is_empty() {
@@ -76,7 +76,7 @@ impl Shard {
         self.removal.names_are_free(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
         let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
         let before = self.context.image();
-        // Whether a lone broker has registered changes nothing for its partitions.
+        // In single-node mode, broker registration does not affect partition roles.
         let has_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
         if has_all_roles {
             self.retarget_links(image);
@@ -113,7 +113,8 @@ impl Shard {
         }
     }
 
-    /// Tells the accounts how many there are. The controller has seen to it that there is memory for them.
+    /// Updates the memory reservation to match the number of partitions. The controller has already checked that they
+    /// fit.
     pub(crate) fn count_partitions(&self) {
         self.held_by_partitions.borrow_mut().hold(self.context.partitions.borrow().len() * PARTITION_BYTES);
     }
@@ -138,7 +139,8 @@ impl Shard {
         }
     }
 
-    /// Where a partition's files are, or will be unless that place is taken.
+    /// Returns a partition's data directory and path: where startup found it, or else the default path in the least
+    /// loaded data directory. A new partition uses that path unless it turns out to be occupied.
     pub(crate) fn place_of(&self, topic: &Topic, id: PartitionId) -> (Home, PathBuf) {
         let found = self.found.borrow_mut().remove(&id);
         let home =
@@ -151,7 +153,7 @@ impl Shard {
         (home, dir)
     }
 
-    /// Adds a partition whose log recovery has brought back.
+    /// Registers a partition with the given recovered or newly created log.
     pub(crate) fn add(&self, topic: &Topic, config: &TopicConfig, mut log: Log, home: Home) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
@@ -162,8 +164,8 @@ impl Shard {
         self.context.partitions.borrow_mut().insert(id, partition);
     }
 
-    /// Makes the partitions of the image that no journal knew. Where `has_lost` some of its records, or may have, a partition
-    /// takes no produce until an operator accepts the loss.
+    /// Creates the partitions in `image` that were not found in any journal. A partition for which `has_lost` is true
+    /// may have lost records, and rejects produce requests until an operator accepts the loss.
     pub(crate) fn apply_new(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
         let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
         for topic in image.topics.values() {
@@ -176,14 +178,16 @@ impl Shard {
                 }
                 self.apply_partition(topic, &config, id);
                 if has_lost(id) {
-                    tracing::error!(partition = %id, "its records may be among those that are lost: no produce until the loss is accepted");
+                    tracing::error!(partition = %id, "this partition may have lost records; produce requests are rejected until an operator \
+                         accepts the loss (see server/docs/recovery.md)");
                     self.adopter.with_log(id, Log::suspend);
                 }
             }
         }
     }
 
-    /// Gives up the partitions of these topics. Their names are free when this returns, in a cluster by [`super::Removal::names_are_free`].
+    /// Removes the partitions of the given topics. In single-node mode their directory names are free on return; in a
+    /// cluster, wait with [`Shard::wait_for_free_names`].
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
         let of_topic = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };
@@ -196,7 +200,7 @@ impl Shard {
         self.removal.remove_logs(topics, logs, max_wait).await
     }
 
-    /// Nobody finds the partition any more, and who waits for it is told.
+    /// Removes a partition from the shard, fails its waiting requests and returns its log.
     fn take_away(&self, id: PartitionId) -> Option<(PartitionId, SharedLog)> {
         let mut partition = self.context.partitions.borrow_mut().remove(&id)?;
         partition.close(ErrorCode::UnknownTopicOrPartition);

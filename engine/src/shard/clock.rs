@@ -5,34 +5,35 @@ use std::time::Duration;
 
 use crate::io::{Instant, Io, seconds};
 
-/// A wall clock that is off by more than this from one look to the next has jumped.
+/// The wall clock has jumped if it deviates from the monotonic clock by more than this between two samples.
 const JUMP_MS: u64 = 60_000;
-/// One that is further ahead than this of when it was right last, at a start, is doubted.
+/// At startup, the wall clock is suspect if it is more than this far ahead of the last trusted time.
 const LONG_AWAY_S: u32 = 86_400;
-/// One that was doubted at the start is taken for right after this.
+/// How long a clock that was suspect at startup must run without a jump to be trusted.
 const RIGHT_AFTER: Duration = Duration::from_hours(1);
 
-/// The wall clock, as far as it can be trusted.
+/// A wall clock that detects jumps, and reports the time only while it can be trusted.
 #[derive(Default)]
 pub(super) struct SteadyClock {
-    /// When it was looked at last, and what it said.
+    /// The last sample: monotonic time, and wall-clock time in milliseconds.
     seen: Cell<Option<(Instant, i64)>>,
     since: Cell<Instant>,
-    /// When it was seen to have jumped.
+    /// When the last jump was detected.
     jumped: Cell<Option<Instant>>,
     steady_for: Cell<Duration>,
-    /// The earliest that it has said since the first look, corrected by what it was behind, in seconds.
+    /// The earliest wall-clock time seen since startup, adjusted for forward jumps, in seconds.
     began_s: Cell<u32>,
-    /// By how many seconds it has turned out to be behind, and nobody has dealt with yet.
+    /// Total of the forward jumps not yet applied to segment ages, in seconds.
     behind_s: Cell<u32>,
-    /// Whether it is doubted since the start.
+    /// True if the clock was suspect at startup and has not been trusted since.
     is_doubted: Cell<bool>,
-    /// When it was last taken for right, in this life or an earlier one, in seconds.
+    /// The last trusted time, possibly from before a restart, in seconds since the Unix epoch.
     right_s: Cell<u32>,
 }
 
 impl SteadyClock {
-    /// At a start. An earlier life has last taken it for right at `right_s`, in seconds since 1970; 0 if nobody knows.
+    /// Creates the clock at startup. `trusted_s` is the last time trusted before the restart, in seconds since the Unix
+    /// epoch, or 0 if unknown.
     pub(super) fn after(io: &Io, right_s: u32) -> SteadyClock {
         let now_s = seconds(io.wall_clock_ms());
         let right_s = if right_s == 0 { now_s } else { right_s };
@@ -43,18 +44,19 @@ impl SteadyClock {
             tracing::warn!(
                 away_hours = away_s / 3600,
                 behind_s,
-                "the broker was away for long, or the clock is or was wrong: records are not judged by their age for an hour"
+                "the broker was down for more than a day, or the system clock is or was wrong; time-based \
+                 retention is suspended for one hour, check the clock"
             );
         }
         SteadyClock { is_doubted: Cell::new(is_doubted), right_s: Cell::new(right_s), ..SteadyClock::default() }
     }
 
-    /// When it was last taken for right, in seconds since 1970.
+    /// Returns the last trusted time, in seconds since the Unix epoch.
     pub(super) fn right_s(&self) -> u32 {
         self.right_s.get()
     }
 
-    /// Milliseconds since 1970, once the clock has gone on evenly for so long.
+    /// Returns milliseconds since the Unix epoch, or `None` unless the clock has run without a jump for `steady_for`.
     pub(super) fn now_ms(&self, io: &Io, steady_for: Duration) -> Option<i64> {
         let (now, wall_ms) = (io.now(), io.wall_clock_ms());
         let is_even = self.seen.replace(Some((now, wall_ms))).is_some_and(|(then, wall_then_ms)| {
@@ -63,7 +65,8 @@ impl SteadyClock {
             if jump_ms > JUMP_MS && wall_ms > expected_ms {
                 self.behind_s.set(self.behind_s.get().saturating_add(seconds(jump_ms as i64)));
             } else if jump_ms > JUMP_MS {
-                // If it was right before, it is behind from now on: what came since is dated by what it says.
+                // A backward jump. If the earlier time was correct, records received since then are dated too early, so
+                // extend the range that a later forward jump corrects.
                 let jumped_to_ms = wall_ms.saturating_sub(now.since(then).as_millis() as i64);
                 self.began_s.set(self.began_s.get().min(seconds(jumped_to_ms)).max(1));
             }
@@ -71,7 +74,7 @@ impl SteadyClock {
                 self.jumped.set(Some(now));
                 tracing::warn!(
                     jump_ms,
-                    "the clock has jumped: records are not judged by their age until it goes on evenly"
+                    "the system clock has jumped; time-based retention is suspended until the clock is stable"
                 );
             }
             jump_ms <= JUMP_MS
@@ -92,21 +95,23 @@ impl SteadyClock {
         is_right.then_some(wall_ms)
     }
 
-    /// Since when it was behind, by what it said then, and by how many seconds, if that is news.
+    /// Takes the pending correction after a forward jump, as `(since_s, by_s)`: times recorded from `since_s` onward
+    /// were `by_s` seconds too early.
     pub(super) fn take_behind_s(&self) -> Option<(u32, u32)> {
         let (since_s, by_s) = (self.began_s.get(), self.behind_s.take());
         self.began_s.set(since_s.saturating_add(by_s));
         (by_s > 0).then_some((since_s, by_s))
     }
 
-    /// Whether it has jumped lately, or is doubted since the start.
+    /// Returns true if the clock has jumped recently or is still suspect from startup.
     pub(super) fn is_doubtful(&self, io: &Io) -> bool {
         self.last_ms(io);
         let has_jumped = self.jumped.get().is_some_and(|jumped| io.now().since(jumped) < self.steady_for.get());
         has_jumped || self.is_doubted.get()
     }
 
-    /// As [`SteadyClock::now_ms`], for others, once retention has looked at it.
+    /// Like [`SteadyClock::now_ms`], with the stability period set by the retention task. Returns `None` until that
+    /// task has sampled the clock.
     pub(super) fn last_ms(&self, io: &Io) -> Option<i64> {
         self.seen.get()?;
         self.now_ms(io, self.steady_for.get())

@@ -18,7 +18,7 @@ use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::SharedLog;
 use crate::metadata::{MetadataImage, Settings};
 
-/// How often a wait looks whether its config has been changed.
+/// How often a task that sleeps for a configured interval checks whether the config has changed.
 const CONFIG_IS_READ_EVERY: Duration = Duration::from_mins(1);
 
 /// A shard's identity, metadata, partitions and journal.
@@ -30,12 +30,12 @@ pub(crate) struct ShardContext {
     pub(super) shards: usize,
     /// False on a single-node broker.
     pub(super) is_clustered: bool,
-    /// The newest image that has been applied.
+    /// The latest metadata image that this shard has applied.
     pub(super) image: RefCell<Arc<MetadataImage>>,
     /// Must not stay borrowed across an await: the other tasks of the shard borrow it too.
     pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     pub(super) journal: Journal,
-    /// The largest batch that an ordinary file of the journal takes, in bytes.
+    /// Size of the largest batch that fits into a regular journal file, in bytes.
     pub(super) largest_batch: usize,
     pub(super) failure: DiskFailure,
     /// Set when a clean shutdown begins; never cleared.
@@ -45,17 +45,18 @@ pub(crate) struct ShardContext {
 }
 
 impl ShardContext {
-    /// The newest image that has been applied.
+    /// Returns the latest metadata image that this shard has applied.
     pub(super) fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
     }
 
-    /// Whether the shard has failed or is stopping: work in the background ends then.
+    /// Returns true if the shard has failed or is stopping, in which case background tasks must exit.
     pub(super) fn is_over(&self) -> bool {
         self.failure.is_set() || self.stopping.get()
     }
 
-    /// Waits until the time that a config says is over, counted from `since`: also if it is made shorter meanwhile.
+    /// Sleeps until the interval in the broker config `name` (milliseconds) has elapsed after `since`. Picks up changes
+    /// to the config while waiting.
     pub(super) async fn wait_out_config(&self, since: Instant, name: &str) {
         while !self.is_over() {
             let ms = self.image().broker_values(&self.settings).number(name);
@@ -78,19 +79,19 @@ impl ShardContext {
         self.image().partition(id.topic_id, id.partition).is_some_and(|state| state.replicas.len() > 1)
     }
 
-    /// Asks, or tells, the place where the partition is.
+    /// Calls `action` with the partition's data directory assignment, if the partition exists.
     pub(super) fn at_home<T>(&self, id: PartitionId, act: impl FnOnce(&Home) -> T) -> Option<T> {
         self.partitions.borrow().get(&id).map(|partition| act(partition.home()))
     }
 
-    /// Whether the journal takes that a log begins later: on a full disk too, for that makes room. After a clean stop there is
-    /// nothing in it.
+    /// Returns true if a new log start offset can be written to the journal. Allowed on a full disk, because it frees
+    /// space, but not during shutdown, which must leave the journal empty.
     pub(super) fn takes_log_starts(&self) -> bool {
         !self.stopping.get() && self.journal.has_room(0)
     }
 }
 
-/// A shard's logs, for its housekeeping.
+/// Returns handles to the logs of all `partitions`.
 pub(super) fn logs(partitions: &BTreeMap<PartitionId, Partition>) -> Vec<SharedLog> {
     partitions.values().map(|partition| partition.log.clone()).collect()
 }

@@ -1,12 +1,14 @@
-//! Drives the coordinators of the internal topics' partitions that this core owns.
+//! Runtime for the group, transaction and share coordinators of the internal topic partitions that this core leads.
 //!
-//! Each such partition has a seat: a machine (see [`crate::coordinator`]) that is loading or active. One task
-//! feeds the machines, in the order of the requests but for what waits first ([`admission`]), and appends what they decide
-//! to their partitions.
-//! Invariants: a machine's records enter its log in the order of its decisions, with nothing between a
-//! decision and its records; an answer leaves only when the log is durable up to its end at the time of the
-//! decision; a machine whose records cannot be appended is thrown away and loaded anew. What a request means
-//! it does not know.
+//! Each such partition has a slot that holds a state machine (see [`crate::coordinator`]), either loading or active. A
+//! single task feeds requests to the state machines and appends the records that they produce. Requests are processed
+//! in arrival order, except for those that [`admission`] defers. This module does not interpret requests.
+//!
+//! Invariants:
+//! - A state machine's records enter its log in the order of its steps, and nothing else is appended between a step and
+//!   its records.
+//! - A response is sent only when the log is committed up to the end offset it had at that step.
+//! - A state machine whose records cannot be appended is discarded and reloaded from the log.
 
 mod admission;
 mod loading;
@@ -43,22 +45,25 @@ use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
 use admission::{Aside, LookUps};
 
-/// Inputs that are taken before deadlines are looked at again.
+/// Maximum number of inputs processed before deadlines are checked again.
 const INPUTS_AT_ONCE: usize = 64;
-/// The same in bytes of what members have brought. Its copies are in no account before those who have asked have had their turn.
+/// Maximum bytes of group member data copied into responses before the coordinator task yields. The copies are not
+/// charged to a memory budget until the requesting tasks have run.
 const COPIED_AT_ONCE: usize = 1 << 20;
-/// How long a request waits for room in the journal before it is refused, and what is decided before its machine is thrown
-/// away.
+/// Maximum wait for journal space. After that a request is rejected, and a state machine whose records are still not
+/// appended is reloaded.
 const ROOM_WAIT: Duration = Duration::from_secs(5);
-/// How long the giving up of records waits for stable storage.
+/// Maximum wait for a coordinator log's new start offset to become durable.
 const GIVE_UP_WAIT: Duration = Duration::from_secs(30);
-/// How long what is due waits that found no room in the journal.
+/// Delay before retrying work that could not proceed because the journal was full.
 const ROOM_RETRY: Duration = Duration::from_millis(100);
-/// A core that looks at its deadlines so late stood still, and takes what has come meanwhile for as long before it does.
+/// A core that checks its deadlines this late is considered to have stalled. It then processes pending input for the
+/// same duration before it expires anything.
 const STOOD_STILL: Duration = Duration::from_secs(1);
-/// The part of the memory for groups, and of that for transactional ids, that newcomers leave to those who are known.
+/// One in this many bytes of the group memory budget, and of the transaction budget, is reserved for existing groups
+/// and transactional ids.
 const PART_KEPT_FOR_KNOWN: usize = 16;
-/// What a batch takes besides its records, at most, in bytes; and a record besides its key and value.
+/// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
 const BATCH_OVERHEAD: usize = 128;
 
 /// The coordinators of one core.
@@ -73,76 +78,80 @@ pub(crate) struct Coordinators {
     inputs: RefCell<VecDeque<Input>>,
     bell: Bell,
     look_ups: LookUps,
-    /// Requests that wait for room in the journal.
+    /// Requests waiting for journal space.
     without_room: Aside,
     topics: RefCell<Arc<Topics>>,
-    /// Whether it has the topics: from then on deltas are enough.
+    /// True once `topics` has been filled from a full image. From then on it is updated from deltas.
     follows: Cell<bool>,
-    /// Markers whose decision is durable, with the partition of their coordinator.
+    /// Transaction markers whose commit or abort decision is durable, each with its coordinator's partition.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
     markers_bell: Bell,
-    /// Whose markers are being written, until the coordinator has taken that they are, so that one that was loaded anew does
-    /// not write them twice: late ones would end the next transaction.
+    /// Transactional ids whose markers are being written. An entry stays until the coordinator has processed the
+    /// completion, so that a reloaded coordinator does not write the markers twice: a late duplicate would end the
+    /// producer's next transaction.
     sending: RefCell<BTreeSet<(PartitionId, String)>>,
     last_ticket: Cell<Ticket>,
     last_load: Cell<u64>,
-    /// Whether the last decision that waited for room in the journal found none: the next ones do not wait for it.
+    /// True if the last wait for journal space timed out. Requests do not wait while this is set.
     is_starved: Cell<bool>,
-    /// When deadlines were to be looked at next, in milliseconds.
+    /// Monotonic time at which the next deadline check is expected, in milliseconds. Used to detect stalls.
     looks_at: Cell<u64>,
-    /// See [`COPIED_AT_ONCE`].
+    /// Bytes of member data copied in the current round, limited by [`MAX_COPIED_BYTES_PER_ROUND`].
     copied: Cell<usize>,
-    /// Deadlines wait until then, in milliseconds: without room they come to nothing, and after a pause there is news first.
+    /// Deadlines are not processed before this monotonic time, in milliseconds. Set when the journal is full, and after
+    /// a stall so that pending requests are handled first.
     tick_at: Cell<u64>,
-    /// Growth of a coordinator's log after which its state is written anew, in bytes.
+    /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     snapshot_after_bytes: u64,
 }
 
-/// A request for the machine over a partition.
+/// A request queued for the coordinator of one partition.
 struct Asked {
     id: PartitionId,
     request: Box<coordinator::Request>,
     transaction: Option<InTransaction>,
     reply: ReplyTo,
-    /// How long it waits for room, once it does.
+    /// Deadline of the wait for journal space. `None` until the request first has to wait.
     waits_until: Option<Instant>,
 }
 
 enum Input {
     Request(Asked),
-    /// Topics of these names and ids are gone; any may be if there is none.
+    /// Topic metadata changed. Carries the names and ids of the deleted topics, or `None` if any topic may have been
+    /// deleted.
     TopicsChanged(PartitionId, Option<Arc<Vec<(String, Uuid)>>>),
     MarkersWritten(PartitionId, Markers),
-    /// No load needs what is before the offset.
+    /// Records before this offset are no longer needed to load the coordinator and can be deleted.
     GiveUp(PartitionId, i64),
 }
 
-/// The producer in whose transaction a request's records are to stand, and its guard if they open it there.
+/// The producer whose transaction a request's records belong to, and the verification guard if they are the
+/// transaction's first records in this partition.
 pub(super) type InTransaction = (Producer, Option<Guard>);
 
-/// What leaves when the log is durable.
+/// An output of a state machine step, held back until the step's records are committed.
 enum Leaving {
     Answer(ReplyTo, coordinator::Reply),
     Markers(Markers),
     FirstNeeded(i64),
 }
 
-/// A partition's coordinator.
+/// The coordinator of one partition: its state machine and outstanding requests.
 struct Seat {
     kind: Kind,
     state: State,
-    /// Whoever waits for an answer that the machine has not given yet.
+    /// Reply channels of requests that the state machine has not responded to yet.
     tickets: BTreeMap<Ticket, ReplyTo>,
-    /// Answers and markers by the end that must be durable before they leave.
+    /// Held-back outputs in order, each with the end offset that must be committed before it is released.
     leaving: VecDeque<(i64, Leaving)>,
-    /// Whether a decision's records are still on their way into the log.
+    /// True while a step's records are waiting to be appended to the log.
     appending: bool,
-    /// What the machine keeps in memory.
+    /// Memory reserved for the state machine.
     held: Reservation,
 }
 
 enum State {
-    /// The log is being replayed, by the load of this number.
+    /// The log is being replayed. The value identifies the load attempt.
     Loading(u64),
     Active(Machine),
 }
@@ -197,7 +206,7 @@ impl Coordinators {
         }
     }
 
-    /// Takes a request for the machine over that partition.
+    /// Queues a request for the coordinator of partition `id`.
     pub(super) fn request(
         &self,
         id: PartitionId,
@@ -208,12 +217,12 @@ impl Coordinators {
         self.push(Input::Request(Asked { id, request: Box::new(request), transaction, reply, waits_until: None }));
     }
 
-    /// All markers of a transaction are durable.
+    /// Notifies the coordinator that all markers of a transaction are durable.
     pub(super) fn markers_written(&self, id: PartitionId, markers: Markers) {
         self.push(Input::MarkersWritten(id, markers));
     }
 
-    /// Others of that id may be written.
+    /// Ends a marker write, so that further markers for the same transactional id may be written.
     pub(super) fn end_sending(&self, id: PartitionId, markers: &Markers) {
         let was_sending = self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
         assert!(was_sending, "{id}: a marker delivery must end exactly once");
@@ -224,11 +233,11 @@ impl Coordinators {
         self.seats.borrow().get(&id).is_some_and(|seat| matches!(seat.state, State::Loading(_)))
     }
 
-    /// Whether the coordinator still waits for just these.
+    /// Returns true if the coordinator is still waiting for exactly these markers to be written.
     fn wants(&self, id: PartitionId, markers: &Markers) -> bool {
         self.seats.borrow().get(&id).is_some_and(|seat| match &seat.state {
             State::Active(machine) => machine.wants(markers),
-            // It sends them again when it is loaded.
+            // The coordinator resends pending markers once it has loaded.
             State::Loading(_) => false,
         })
     }
@@ -238,12 +247,12 @@ impl Coordinators {
         self.bell.ring();
     }
 
-    /// The partition is committed up to `committed_end`: answers that waited for it leave.
+    /// Releases the responses and other outputs that were waiting for the partition to commit up to `committed_end`.
     pub(super) fn settle(&self, id: PartitionId, committed_end: i64) {
         let mut seats = self.seats.borrow_mut();
         let Some(seat) = seats.get_mut(&id) else { return };
         while seat.leaving.front().is_some_and(|(end, ..)| *end <= committed_end) {
-            match seat.leaving.pop_front().expect("there is a front").1 {
+            match seat.leaving.pop_front().expect("the queue was just checked to be non-empty").1 {
                 Leaving::Answer(to, reply) => to.send(Reply::Coordinate(reply)),
                 Leaving::Markers(markers) => {
                     self.markers.borrow_mut().push_back((id, markers));
@@ -254,7 +263,7 @@ impl Coordinators {
         }
     }
 
-    /// Answers that wait for their records to be committed do so in vain, for now.
+    /// Fails with `error` all responses that are waiting for their records to be committed. Other outputs stay queued.
     pub(super) fn refuse_uncommitted(&self, id: PartitionId, error: ErrorCode) {
         let mut seats = self.seats.borrow_mut();
         let Some(seat) = seats.get_mut(&id) else { return };
@@ -266,8 +275,8 @@ impl Coordinators {
         }
     }
 
-    /// The next markers that may be written, and the partition of the coordinator that wants them. Those of an id of which
-    /// others are being written wait.
+    /// Waits for the next transaction markers to write, and returns them with their coordinator's partition. Markers
+    /// stay queued while a write for the same transactional id is in progress.
     pub(super) async fn next_markers(&self) -> (PartitionId, Markers) {
         self.markers_bell
             .until(|| {
@@ -279,7 +288,7 @@ impl Coordinators {
                         at += 1;
                         continue;
                     }
-                    let (id, markers) = queue.remove(at).expect("it was just there");
+                    let (id, markers) = queue.remove(at).expect("the queue index was just checked");
                     if self.wants(id, &markers) {
                         sending.insert(key);
                         return Some((id, markers));
@@ -290,12 +299,12 @@ impl Coordinators {
             .await
     }
 
-    /// Whether there is a coordinator over the partition.
+    /// Returns true if this core hosts a loading or active coordinator for the partition.
     pub(super) fn has_seat(&self, id: PartitionId) -> bool {
         self.seats.borrow().contains_key(&id)
     }
 
-    /// The partition leaves this core.
+    /// Unloads the partition's coordinator and fails its outstanding requests with `NOT_COORDINATOR`.
     pub(super) fn close(&self, id: PartitionId) {
         let Some(mut seat) = self.seats.borrow_mut().remove(&id) else { return };
         seat.refuse_tickets(ErrorCode::NotCoordinator);
@@ -306,9 +315,9 @@ impl Coordinators {
         }
     }
 
-    /// Whether a machine over the partition has decided what is not in the log yet. Whoever appends to such a
-    /// partition directly (a marker) must wait until this is false, and then append and tell
-    /// [`Coordinators::coordinator_sees_marker`] without an await between.
+    /// Returns true if the partition's coordinator has produced records that are not in the log yet. Code that appends
+    /// to the partition directly (a transaction marker) must wait until this is false, then append and call
+    /// [`Shard::notify_coordinator_of_marker`] with no await in between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
         self.seats.borrow().get(&id).is_some_and(|seat| seat.appending)
     }
@@ -331,14 +340,14 @@ impl Coordinators {
         seats.iter().filter(|(_, seat)| is_due(seat)).map(|(id, _)| *id).collect()
     }
 
-    /// Takes the topics of an image; the names and ids of those that are gone, or `None` if nothing that matters has changed. It
-    /// costs what has changed, but for the first time.
+    /// Updates the coordinators' view of topics and group configs from `image`. Returns the names and ids of deleted
+    /// topics, or `None` if nothing relevant changed. After the first call, the cost is proportional to `delta`.
     fn see(&self, image: &MetadataImage, delta: &MetadataDelta) -> Option<Vec<(String, Uuid)>> {
         let mut seen = self.topics.borrow_mut();
-        // Nobody else has it between two decisions.
+        // No other reference exists between state machine steps, so this does not clone.
         let topics = Arc::make_mut(&mut seen);
         let info = |topic: &Topic| {
-            let partitions = i32::try_from(topic.partitions.len()).expect("a topic's partitions are bounded");
+            let partitions = i32::try_from(topic.partitions.len()).expect("a topic's partition count must fit in an i32");
             TopicInfo { id: topic.id, partitions }
         };
         if !self.follows.replace(true) {
@@ -353,7 +362,7 @@ impl Coordinators {
         if delta.topics.is_empty() && delta.groups.is_empty() {
             return None;
         }
-        // Those that are gone first, for another one may have the name.
+        // Remove deleted topics first, because a new topic may reuse the name.
         let gone = delta.topics.iter().filter(|id| !image.topics.contains_key(*id));
         let gone = gone.filter_map(|id| Some((topics.remove(*id)?, *id))).collect();
         delta
@@ -369,7 +378,7 @@ impl Coordinators {
     }
 }
 
-/// The configs of the coordinators, as Kafka names them.
+/// Builds the coordinator configuration from the Kafka broker configs.
 fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinator::Config {
     let group = GroupConfig::new(|name| values.number(name), |name| values.text(name).unwrap_or_default().to_owned());
     let transaction = TransactionConfig::new(|name| values.number(name));
@@ -377,7 +386,7 @@ fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinato
     coordinator::Config { snapshot_after_bytes, group, transaction, share }
 }
 
-/// What the memory of a machine is counted as.
+/// Returns the memory class that a coordinator of this kind is charged to.
 fn class_of(kind: Kind) -> Memory {
     match kind {
         Kind::Group | Kind::Share => Memory::Groups,
@@ -386,8 +395,8 @@ fn class_of(kind: Kind) -> Memory {
 }
 
 impl Coordinators {
-    /// Takes a seat for each partition of an internal topic that this core leads, and tells the machines that
-    /// there are they if topics have changed.
+    /// Starts loading a coordinator for each internal topic partition that this core has begun to lead, and notifies
+    /// the coordinators of topic changes.
     pub(super) fn open_coordinators(self: &Rc<Self>, image: &MetadataImage, delta: &MetadataDelta) {
         for kind in Kind::ALL {
             let Some(topic) = image.topic(kind.topic()) else { continue };
@@ -399,7 +408,8 @@ impl Coordinators {
                 }
             }
         }
-        // Who has once begun to follow the topics misses none: there may be seats again.
+        // Once topic tracking has begun, it must see every delta, even with no coordinator loaded: one may be loaded
+        // again later.
         if self.seats.borrow().is_empty() && !self.follows.get() {
             return;
         }
@@ -409,7 +419,8 @@ impl Coordinators {
         }
     }
 
-    /// Whether the coordinator over the partition can record anything; or why it does not even answer.
+    /// Returns whether the partition has enough in-sync replicas for its coordinator to commit records. Returns an
+    /// error if the coordinator cannot serve even read-only requests.
     fn can_commit(&self, id: PartitionId) -> Result<bool, ErrorCode> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id).filter(|partition| partition.serves()).ok_or(ErrorCode::NotCoordinator)?;
@@ -419,7 +430,7 @@ impl Coordinators {
             .ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// Feeds the machines, for ever.
+    /// The coordinator task. Feeds inputs and timer ticks to the state machines. Never returns.
     pub(super) async fn coordinate(self: &Rc<Self>) {
         loop {
             let seen = self.bell.rings();
@@ -458,7 +469,8 @@ impl Coordinators {
             return;
         }
         let overdue = self.overdue(now_ms);
-        // Of a machine that was suspended, say, the members' heartbeats wait in the sockets: nobody is late who could not be heard.
+        // After a stall (a suspended host, for example), members' heartbeats are still in the socket buffers. Read them
+        // before expiring any session.
         let still_ms = STOOD_STILL.as_millis() as u64;
         if !overdue.is_empty() && now_ms > expected_ms.saturating_add(still_ms) {
             self.tick_at.set(now_ms + still_ms);
@@ -467,7 +479,7 @@ impl Coordinators {
         for id in overdue {
             let has_room = self.has_coordinator_room();
             if !has_room {
-                // What is due and must be recorded is still due.
+                // Expirations that need a record stay due, so retry after a delay.
                 self.tick_at.set(now_ms + ROOM_RETRY.as_millis() as u64);
                 self.house.wake();
             }
@@ -493,7 +505,7 @@ impl Coordinators {
                     move |machine: &mut Machine, context: &mut Context<'_>| machine.handle(context, ticket, *request);
                 self.decide(id, Some((ticket, reply)), transaction, has_room, act).await;
             }
-            // What a load finds may be of a topic that goes meanwhile.
+            // Wait for the load to finish: it may restore state of a topic that has just been deleted.
             Input::TopicsChanged(id, Some(gone)) if !gone.is_empty() && self.is_loading(id) => {
                 self.put_off(Input::TopicsChanged(id, Some(gone)));
             }
@@ -511,7 +523,7 @@ impl Coordinators {
         }
     }
 
-    /// Takes the input again when the journal has room, or a load may be over.
+    /// Requeues `input` when the journal has space, or after a short delay in which a load may finish.
     fn put_off(self: &Rc<Self>, input: Input) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
@@ -525,7 +537,8 @@ impl Coordinators {
         });
     }
 
-    /// Lets a machine decide, and appends what it has decided; without room it decides nothing that must be.
+    /// Runs one step of the partition's state machine and appends the resulting records. If `has_space` is false, the
+    /// step must not produce records.
     async fn decide(
         self: &Rc<Self>,
         id: PartitionId,
@@ -542,7 +555,7 @@ impl Coordinators {
             Some(Ok(can_commit)) => has_room && can_commit,
             None => has_room,
         };
-        // A member's session begins with its request.
+        // Round up for requests, because a member's session timeout starts at its request.
         let now_ms = if asked.is_some() { self.context.io.now().next_ms() } else { self.context.io.now().ms() };
         let step = {
             let mut seats = self.seats.borrow_mut();
@@ -557,10 +570,10 @@ impl Coordinators {
             seat.held.hold(machine.memory_bytes());
             step
         };
-        assert!(has_room || step.records.is_empty(), "without room nothing is recorded");
+        assert!(has_room || step.records.is_empty(), "a coordinator must not produce records when they cannot be appended");
         let epoch = self.context.leads_in(id);
         match self.append_step(id, &step).await {
-            // It has resigned meanwhile, and all who waited were told.
+            // The coordinator resigned during the append, which already failed all waiting requests.
             _ if self.context.leads_in(id) != epoch => {}
             true => self.release_step(id, step),
             false => self.reload_coordinator(id),
@@ -595,7 +608,7 @@ impl Coordinators {
         })
     }
 
-    /// Whether the journal takes a batch of a coordinator now.
+    /// Returns true if the journal can accept a coordinator batch now.
     fn has_coordinator_room(&self) -> bool {
         let has_room = self.health.takes_own_appends() && self.context.journal.has_room(COORDINATOR_BATCH_BYTES);
         if has_room {
@@ -604,7 +617,7 @@ impl Coordinators {
         has_room
     }
 
-    /// Appends a step's records; false if they cannot be.
+    /// Appends a step's records to the partition. Returns false if they could not all be appended.
     async fn append_step(&self, id: PartitionId, step: &Step) -> bool {
         if step.records.is_empty() {
             return true;
@@ -613,7 +626,7 @@ impl Coordinators {
         let (mut first_offset, epoch) = (None, self.context.leads_in(id));
         for batch in batches {
             if batch.len() > self.context.largest_batch {
-                tracing::error!(partition = %id, bytes = batch.len(), "a coordinator's record is too large");
+                tracing::error!(partition = %id, bytes = batch.len(), "coordinator record is too large for the journal and cannot be appended");
                 return false;
             }
             if !self.context.journal.has_room(batch.len()) {
@@ -621,7 +634,7 @@ impl Coordinators {
                 let has_room = self.health.takes_own_appends()
                     && self.house.wait_for_room(batch.len(), self.context.io.now() + ROOM_WAIT).await;
                 self.set_appending(id, false);
-                // After the last checkpoint of a clean stop nobody would replay it.
+                // A batch appended after the final checkpoint of a clean shutdown would never be replayed.
                 if !has_room || !self.health.takes_own_appends() {
                     return false;
                 }
@@ -641,13 +654,15 @@ impl Coordinators {
         true
     }
 
-    /// Lets a log begin at `offset`. If that fails a later offset comes in time.
+    /// Advances the log start offset to `offset` in the background. A failure is not retried, since the coordinator
+    /// will request a later offset eventually.
     fn give_up(self: &Rc<Self>, id: PartitionId, offset: i64) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
             let deadline = Instant(this.context.io.now().0.saturating_add(GIVE_UP_WAIT.as_nanos() as u64));
             if let Err(error) = this.deleter.give_up_records(id, offset, deadline).await {
-                tracing::warn!(partition = %id, offset, error = error.name(), "a coordinator's log keeps what it does not need");
+                tracing::warn!(partition = %id, offset, error = error.name(), "failed to delete obsolete records from a coordinator log; they are kept until the next \
+                     snapshot");
             }
         });
     }
@@ -658,7 +673,7 @@ impl Coordinators {
         }
     }
 
-    /// Lets answers and markers go when all that is in the log now is durable.
+    /// Queues a step's responses and markers, to be released when the current log end offset is committed.
     fn release_step(&self, id: PartitionId, step: Step) {
         let ends = self
             .context
@@ -669,9 +684,9 @@ impl Coordinators {
         let mut seats = self.seats.borrow_mut();
         let (Some(seat), Some((end, committed_end))) = (seats.get_mut(&id), ends) else { return };
         let is_in_order = seat.leaving.back().is_none_or(|(last, _)| *last <= end);
-        assert!(is_in_order, "{id}: answers leave in the order of their decisions");
+        assert!(is_in_order, "{id}: coordinator responses must be released in step order");
         for (ticket, reply) in step.replies {
-            let to = seat.tickets.remove(&ticket).expect("a ticket is answered once");
+            let to = seat.tickets.remove(&ticket).expect("each request ticket must get exactly one response");
             let mut end = end;
             if planted!(CoordinatorAnswersEarly) {
                 end = committed_end;
@@ -685,7 +700,7 @@ impl Coordinators {
         self.settle(id, committed_end);
     }
 
-    /// A marker that is in the log now: the producer's transaction has ended.
+    /// Notifies the partition's coordinator that a marker ending the producer's transaction was appended to its log.
     pub(super) fn coordinator_sees_marker(&self, id: PartitionId, producer_id: i64, committed: bool) {
         let mut seats = self.seats.borrow_mut();
         if let Some(State::Active(machine)) = seats.get_mut(&id).map(|seat| &mut seat.state) {
@@ -693,7 +708,7 @@ impl Coordinators {
         }
     }
 
-    /// Whether a coordinator's records may stand in that transaction.
+    /// Checks that a coordinator may append records to partition `id` within the producer's transaction.
     fn check_transaction(&self, id: PartitionId, producer: Producer, guard: Option<Guard>) -> Result<(), ErrorCode> {
         match self.context.partitions.borrow_mut().get_mut(&id).filter(|partition| partition.serves()) {
             Some(partition) => partition.check_own(producer.id, producer.epoch, guard),
@@ -708,7 +723,7 @@ fn refuse(asked: Option<(Ticket, ReplyTo)>, error: ErrorCode) {
     }
 }
 
-/// The records as batches, each of at most [`COORDINATOR_BATCH_BYTES`] unless a single record is larger.
+/// Encodes `records` as batches of at most [`COORDINATOR_BATCH_BYTES`] each, unless a single record is larger.
 fn batches_of(records: &[Record], producer: Option<Producer>, now_ms: i64) -> Vec<Vec<u8>> {
     let mut builder = BatchBuilder::new();
     if let Some(Producer { id, epoch }) = producer {

@@ -1,8 +1,8 @@
-//! What connections ask of a shard, and what it answers.
+//! Requests to a shard, and their replies.
 //!
-//! Everything here is `Send`: a request travels to the core that owns the partitions, its answer back. One
-//! request carries all parts of a client's request that one core owns. Names of topics are gone by now:
-//! partitions are named by topic id.
+//! All types are `Send`, because a request travels to the core that owns its partitions and the reply travels back. One
+//! request carries all partitions of a client request that one core owns; each is called a part. Topic names have
+//! already been resolved to topic ids.
 
 use std::sync::Arc;
 
@@ -17,70 +17,74 @@ use crate::protocol::ErrorCode;
 pub use crate::record::control::EndTransactionMarker;
 pub use crate::sharing::partition::{Acknowledgement, Acquired, Span};
 
-/// Which core owns a partition, of `shards` cores: the partitions of a topic go round the cores.
+/// Returns the index of the shard that owns a partition, out of `shards`. A topic's partitions are assigned
+/// round-robin, starting at a shard derived from the topic id.
 pub fn owner(id: PartitionId, shards: usize) -> usize {
-    let start = u64::from_be_bytes(id.topic_id.0[8..].try_into().expect("8 of 16 bytes"));
+    let start = u64::from_be_bytes(id.topic_id.0[8..].try_into().expect("the second half of a UUID is 8 bytes long"));
     (start.wrapping_add(id.partition as u64) % shards as u64) as usize
 }
 
-/// A connection's request to one shard.
+/// A request to one shard, from a connection or from another core.
 #[derive(Debug)]
 pub enum Request {
-    /// Append batches. Parts of one connection enter their partitions in the order of the calls.
+    /// Appends batches. Batches from one connection enter each partition in request order.
     Produce(Produce),
-    /// Read what is visible now, without waiting.
+    /// Reads the records that are visible now, without waiting for more.
     Read(Read),
-    /// Answered once the partitions have brought `min_bytes` that the reader has not seen, at once if there is anything unseen
-    /// already, or at the deadline.
+    /// Waits for new records. Completes immediately if the reader has unseen records already, otherwise when
+    /// `min_bytes` have arrived or at the deadline.
     Await(Await),
-    /// Offsets by time or by name.
+    /// Looks up offsets by timestamp, or by a special value such as earliest or latest.
     ListOffsets(Vec<ListOffset>),
-    /// The end offset of a leader epoch.
+    /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
-    /// The batches that are damaged on another replica.
+    /// Reads the batches that another replica needs to repair a corrupt range.
     CopyRun(RunOf),
-    /// Whether producers have transactions open that allow them to append.
+    /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
-    /// End transactions; answered when the markers are on stable storage.
+    /// Writes transaction markers. Completes when they are on stable storage.
     WriteMarkers(Vec<MarkerPart>),
-    /// The producers that partitions remember.
+    /// Lists the active producers of each partition.
     DescribeProducers(Vec<PartitionId>),
-    /// Ask the coordinator over that partition of an internal topic.
+    /// Passes a request to the coordinator of the given internal topic partition.
     Coordinate(PartitionId, coordinator::Request),
-    /// The same, for records within the producer's transaction. The guard is needed if they open it there.
+    /// Like `Coordinate`, but the resulting records belong to the producer's transaction. The guard is required if they
+    /// are the transaction's first records in that partition.
     CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<Guard>),
-    /// Give up the records before an offset; answered when the new starts are on stable storage.
+    /// Deletes the records before an offset. Completes when the new log start offsets are on stable storage.
     DeleteRecords(DeleteRecords),
-    /// Cut off what logs have at and above an offset, as a follower does with what its leader does not have; answered when
-    /// that is on stable storage.
+    /// Truncates each log at the given offset, as a follower does when it diverges from its leader. Completes when the
+    /// truncation is on stable storage.
     Truncate(Vec<(PartitionId, i64)>),
-    /// Give a member records of share partitions, without waiting.
+    /// Acquires records for a share group member, without waiting for more.
     ShareAcquire(ShareAcquire),
-    /// Answered, as [`Reply::Await`], once one of the share partitions may have something to give, or at the deadline.
+    /// Waits until one of the share partitions may have records to acquire, or until the deadline. The reply is
+    /// [`Reply::Await`].
     ShareAwait(ShareAwait),
-    /// Take a member's acknowledgements; answered when they are on stable storage.
+    /// Applies a share group member's acknowledgements. Completes when they are on stable storage.
     ShareAcknowledge(ShareAcknowledge),
-    /// The member is gone, or one connection of it: what it has of these, or has got by that, is free again. Answered, as
-    /// [`Reply::ShareAcknowledge`], when that is on stable storage.
+    /// Releases the records that a departed member holds in these share partitions; if a connection is given, only
+    /// those acquired through it. Replies with [`Reply::ShareAcknowledge`] when the release is on stable storage.
     ShareRelease(String, Option<u64>, SharesOf),
-    /// What is recorded of these has been changed by others: load them anew.
+    /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
     ShareForget(SharesOf),
-    /// Where each of the shard's partitions is, and how large.
+    /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
-    /// Move partitions to the data directories of these numbers; answered when it is known that they are to.
+    /// Moves each partition to the data directory with the given index. Completes when the moves are accepted, not when
+    /// they finish.
     MoveLogs(Vec<(PartitionId, usize)>),
-    /// What the shard has on the disk, and what of it goes.
+    /// Reports disk usage, grants disk quota or deletes old segments.
     Disk(DiskRequest),
-    /// Make the shard's partitions those of this image; answered when they are.
+    /// Updates the shard's partitions to match this metadata image. Completes when it has been applied.
     Apply(Arc<MetadataImage>, Arc<MetadataDelta>),
-    /// Show clients this image, which every shard has applied.
+    /// Makes this metadata image visible to clients. Every shard must have applied it.
     Show(Arc<MetadataImage>),
-    /// Drain everything to segments, and write a checkpoint that leaves nothing to replay; answered when it is done.
+    /// Shuts the shard down: drains all records to segments and writes a checkpoint that leaves nothing to replay.
     Stop,
 }
 
 impl Request {
-    /// Whether `is_own` holds for all partitions that it names.
+    /// Returns true if `is_own` holds for every partition in the request.
     pub(super) fn names_only(&self, is_own: impl Fn(PartitionId) -> bool) -> bool {
         match self {
             Request::Produce(produce) => produce.parts.iter().all(|part| is_own(part.id)),
@@ -105,169 +109,170 @@ impl Request {
     }
 }
 
-/// The answer to the request of the same name.
+/// A shard's reply. Each variant corresponds to the `Request` variant of the same name.
 #[derive(Debug)]
 pub enum Reply {
-    /// One result for each part, in order; sent when all are settled.
+    /// One result per partition, in request order. Sent when all of them have completed.
     Produce(Vec<Produced>),
-    /// One result for each part, in order.
+    /// One result per partition, in request order.
     Read(Vec<ReadPart>),
-    /// Something may have changed, or the deadline has passed.
+    /// New records may be available, or the deadline has passed.
     Await,
-    /// One result for each part, in order.
+    /// One result per partition, in request order.
     ListOffsets(Vec<ListedOffset>),
-    /// One result for each part, in order.
+    /// One result per partition, in request order.
     EpochEnd(Vec<EpochEnded>),
-    /// As many of them as there are.
+    /// The batches of the requested range that this replica has. May be incomplete or empty.
     CopyRun(Vec<Bytes>),
-    /// One result for each part, in order.
+    /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
-    /// NONE or why not for each part, in order.
+    /// One error code per marker, in request order; `NONE` on success.
     WriteMarkers(Vec<ErrorCode>),
-    /// One result for each partition, in order.
+    /// One result per partition, in request order.
     DescribeProducers(Vec<Result<Vec<ActiveProducer>, ErrorCode>>),
-    /// The coordinator's answer.
+    /// The coordinator's response.
     Coordinate(coordinator::Reply),
-    /// One result for each part, in order.
+    /// One result per partition, in request order.
     DeleteRecords(Vec<DeletedRecords>),
-    /// Each log's new end, or why it is as it was, in order.
+    /// Each log's new end offset, or the error that prevented its truncation, in request order.
     Truncate(Vec<Result<i64, ErrorCode>>),
-    /// One result for each partition, in order.
+    /// One result per partition, in request order.
     ShareAcquire(Vec<ShareAcquired>),
-    /// One result for each partition, in order.
+    /// One result per partition, in request order.
     ShareAcknowledge(Vec<Result<(), ShareRefused>>),
-    /// They are loaded anew when they are next asked for.
+    /// The share partitions were dropped and will be reloaded on next use.
     ShareForget,
-    /// One for each partition.
+    /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
-    /// NONE or why not for each, in order.
+    /// One error code per partition, in request order; `NONE` if the move was accepted.
     MoveLogs(Vec<ErrorCode>),
-    /// See [`DiskReply`].
+    /// The result of a disk usage, quota or deletion request; see [`DiskReply`].
     Disk(DiskReply),
-    /// The image is in force on this shard.
+    /// The shard has applied the metadata image.
     Apply,
-    /// Clients see the image.
+    /// The metadata image is now visible to clients.
     Show,
-    /// The shard has stopped; whether it left nothing to replay.
+    /// The shard has stopped. True if the shutdown was clean, leaving nothing to replay.
     Stop(bool),
 }
 
-/// Where a partition is, and how large.
+/// A partition's size and location, as reported by DescribeLogDirs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogSize {
-    /// Which.
+    /// The partition described.
     pub id: PartitionId,
-    /// Its bytes.
+    /// Size of the log, in bytes.
     pub bytes: u64,
-    /// Of a follower: the committed offsets that it lacks, by what its leader has last said.
+    /// On a follower, the number of offsets by which it trails the high watermark last reported by the leader.
     pub offset_lag: i64,
-    /// The number of its data directory.
+    /// Index of the partition's data directory.
     pub data_dir: usize,
-    /// What there is of its copy, if it is on its way to another.
+    /// Progress of the copy, if the partition is being moved to another data directory.
     pub copy: Option<LogCopy>,
 }
 
-/// A partition's copy in the data directory that it moves to.
+/// The partial copy of a partition in the data directory it is moving to (Kafka's future replica).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogCopy {
-    /// The number of the data directory.
+    /// Index of the destination data directory.
     pub data_dir: usize,
-    /// The copy's bytes.
+    /// Bytes copied so far.
     pub bytes: u64,
-    /// How many offsets it lacks.
+    /// Number of offsets not copied yet.
     pub offset_lag: i64,
 }
 
-/// A connection of a core: (core, connection).
+/// Identifies a client connection as (core index, connection id).
 pub type Origin = (usize, u64);
 
-/// Append batches.
+/// A request to append batches to partitions of one shard.
 #[derive(Debug)]
 pub struct Produce {
-    /// The producer's wish: 0 answers when appended, 1 and −1 when on stable storage (−1: on every member of
-    /// the ISR).
+    /// The producer's `acks`: 0 completes on append, 1 when the batch is on the leader's stable storage, and −1 when it
+    /// is on stable storage on every ISR member.
     pub acks: i16,
     /// The Produce request's version; some checks depend on it.
     pub version: i16,
-    /// Whose requests keep their order.
+    /// The sending connection. Batches with the same origin are appended to a partition in order.
     pub origin: Origin,
-    /// When to give up waiting for stable storage (REQUEST_TIMED_OUT; the batches may be in the log).
+    /// When the request fails with `REQUEST_TIMED_OUT`. The batches may still end up in the log.
     pub deadline: Instant,
     /// The batches, one for each partition.
     pub parts: Vec<ProducePart>,
 }
 
-/// One partition's batch.
+/// The batch for one partition of a produce request.
 #[derive(Debug)]
 pub struct ProducePart {
-    /// Where to.
+    /// The destination partition.
     pub id: PartitionId,
-    /// The records field as it came: one v2 batch, if the client is right.
+    /// The unvalidated `records` field of the request. A well-formed one holds exactly one v2 batch.
     pub records: Bytes,
-    /// What [`Request::VerifyTransactions`] gave, if the coordinator knows the transaction; the batch that
-    /// opens a transaction in the partition needs it.
+    /// The guard from [`Request::VerifyTransactions`], set once the coordinator has confirmed the transaction. Required
+    /// for a transaction's first batch in the partition.
     pub guard: Option<Guard>,
 }
 
-/// Allows one batch to open a transaction, unless a marker came in between.
+/// Transaction verification guard (KIP-890). Allows one batch to open a transaction in a partition, unless a marker was
+/// written after the guard was issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guard(pub u64);
 
-/// A producer that wants to append to a transaction.
+/// A request to check whether a producer may append a transactional batch to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerifyTransaction {
-    /// Where to.
+    /// The destination partition.
     pub id: PartitionId,
-    /// Who.
+    /// The producer id of the batch.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch of the batch.
     pub epoch: i16,
-    /// The sequence of the batch's first record.
+    /// The sequence number of the batch's first record.
     pub first_sequence: i32,
-    /// Whether each of its transactions has an epoch of its own (transactions version 2).
+    /// True if the producer epoch is bumped for every transaction (transaction version 2).
     pub bumps_epoch: bool,
 }
 
-/// What a partition says of a producer's transaction.
+/// The result of checking a producer's transaction in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verification {
-    /// It is open: the batch may come.
+    /// The transaction is already open in the partition, so the batch may be appended.
     Open,
-    /// The coordinator must be asked first; the batch then comes with this.
+    /// The transaction coordinator must confirm the transaction first. The batch must then carry this guard.
     Ask(Guard),
 }
 
-/// A transaction's end in one partition.
+/// A commit or abort marker to write to one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MarkerPart {
-    /// Where.
+    /// The destination partition.
     pub id: PartitionId,
-    /// What is written.
+    /// The marker to append.
     pub marker: EndTransactionMarker,
-    /// Whether the coordinator raised the producer's epoch for this marker, so that one that is no newer than
-    /// an open transaction's data is late.
+    /// True if the coordinator bumped the producer epoch for this marker. Such a marker is stale unless its epoch is
+    /// higher than that of the open transaction.
     pub bumped: bool,
 }
 
-/// What became of one partition's batch.
+/// The result of producing a batch to one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Produced {
-    /// NONE if it is in the log (or was already: a duplicate is answered as its original).
+    /// `NONE` if the batch is in the log. A duplicate gets the same result as the original batch.
     pub error: ErrorCode,
     /// The offset of the batch's first record, or −1.
     pub base_offset: i64,
-    /// The time that the log stamped, or −1 when the records keep their own (CreateTime).
+    /// The log append time in milliseconds, or −1 if the topic uses `CreateTime`.
     pub log_append_time_ms: i64,
-    /// The partition's first offset, or −1.
+    /// The log start offset, or −1.
     pub log_start_offset: i64,
-    /// The records to blame: index within the batch, and why.
+    /// The invalid records, each with its index in the batch and an optional message.
     pub record_errors: Vec<(i32, Option<String>)>,
-    /// One sentence for all of them.
+    /// An error message for the batch as a whole.
     pub error_message: Option<String>,
 }
 
 impl Produced {
-    /// The answer to a batch that is not in the log.
+    /// Returns the result for a batch that was rejected with `error`.
     pub(crate) fn refused(error: ErrorCode) -> Produced {
         Produced {
             error,
@@ -280,57 +285,57 @@ impl Produced {
     }
 }
 
-/// Read what is visible now.
+/// A request to read the currently visible records from partitions of one shard.
 #[derive(Debug)]
 pub struct Read {
     /// Whether to stop at the last stable offset and to list aborted transactions.
     pub read_committed: bool,
-    /// Most bytes for all parts together.
+    /// Maximum bytes to return for all partitions together.
     pub max_bytes: usize,
-    /// Whether the first batch found is given even if larger (KIP-74).
+    /// If true, the first batch found is returned even if it exceeds the size limits (KIP-74).
     pub first_whole: bool,
-    /// In the order in which the client wants them served.
+    /// The partitions to read, in the order requested by the client.
     pub parts: Vec<ReadFrom>,
 }
 
-/// One partition of a read.
+/// The read position and limits for one partition.
 #[derive(Debug, Clone)]
 pub struct ReadFrom {
-    /// Where from.
+    /// The partition to read.
     pub id: PartitionId,
-    /// The leader epoch that the client believes in, −1 for none.
+    /// The current leader epoch known to the client, or −1 to skip the check.
     pub current_leader_epoch: i32,
-    /// The epoch of the last record that the client has, −1 for none: a divergence is told (KIP-595).
+    /// The leader epoch of the client's last fetched record, or −1. Used to detect log divergence (KIP-595).
     pub last_fetched_epoch: i32,
-    /// The first offset wanted.
+    /// The first offset to read.
     pub offset: i64,
-    /// Most bytes of this partition.
+    /// Maximum bytes to return for this partition.
     pub max_bytes: usize,
-    /// Whether a follower may answer (KIP-392).
+    /// True if a follower may serve the read (KIP-392).
     pub of_any_replica: bool,
 }
 
 impl ReadFrom {
-    /// Of a reader that only the leader answers, and that knows no epochs.
+    /// Creates a leader-only read with no epoch checks.
     pub fn new(id: PartitionId, offset: i64, max_bytes: usize) -> ReadFrom {
         ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes, of_any_replica: false }
     }
 }
 
-/// A run of another replica's segment.
+/// Identifies a checksum range (consecutive batches under one CRC) that another replica needs for a repair.
 #[derive(Debug, Clone, Copy)]
 pub struct RunOf {
-    /// Which partition.
+    /// The partition that contains the range.
     pub id: PartitionId,
-    /// Its first offset.
+    /// The first offset of the range.
     pub base_offset: i64,
-    /// One past its last.
+    /// The end offset of the range, exclusive.
     pub end_offset: i64,
-    /// The most bytes that are wanted, unless the first batch has more.
+    /// Maximum bytes to return. The first batch is returned even if it is larger.
     pub bytes: u32,
 }
 
-/// What one partition shows.
+/// The result of reading one partition.
 #[derive(Debug, Clone)]
 pub struct ReadPart {
     /// NONE, OFFSET_OUT_OF_RANGE, CORRUPT_MESSAGE, FENCED_LEADER_EPOCH, UNKNOWN_LEADER_EPOCH,
@@ -340,20 +345,21 @@ pub struct ReadPart {
     pub high_watermark: i64,
     /// One past the last offset that no open transaction holds back; −1 with an error.
     pub last_stable_offset: i64,
-    /// The partition's first offset; −1 with an error.
+    /// The log start offset; −1 with an error.
     pub log_start_offset: i64,
-    /// (epoch, end offset) where the client's log leaves the leader's.
+    /// The (epoch, end offset) at which the client's log diverges from the leader's, if it does.
     pub diverging_epoch: Option<(i32, i64)>,
-    /// (producer id, first offset) of aborted transactions among the records; for read_committed alone.
+    /// The (producer id, first offset) of each aborted transaction that overlaps the records. Only filled for
+    /// `read_committed`.
     pub aborted_transactions: Vec<(i64, i64)>,
-    /// Whole batches, in order, sharing the log's memory.
+    /// Complete batches in offset order. The buffers are shared with the log, not copied.
     pub records: Vec<Bytes>,
-    /// Whether there are some, but not one of them fits into what may be read.
+    /// True if records are available but not even the first batch fits within the size limit.
     pub is_left_out: bool,
 }
 
 impl ReadPart {
-    /// The answer of a partition that shows nothing.
+    /// Returns a result with `error` and no records.
     pub fn refused(error: ErrorCode) -> ReadPart {
         ReadPart {
             error,
@@ -368,244 +374,248 @@ impl ReadPart {
     }
 }
 
-/// Wait for news.
+/// A request to wait for new records (the long poll of a Fetch).
 #[derive(Debug)]
 pub struct Await {
-    /// When to answer without news.
+    /// When to reply even if no records have arrived.
     pub deadline: Instant,
     /// Whether the last stable offset is watched instead of the high watermark.
     pub read_committed: bool,
-    /// Bytes that must come to these partitions before it is answered; at least 1. What is there already and was not seen is
-    /// told at once, however little.
+    /// Bytes that must arrive in these partitions before the reply is sent; at least 1. If unseen records exist
+    /// already, the reply is immediate regardless of their size.
     pub min_bytes: u64,
-    /// Each partition and the visible end that the reader has already seen.
+    /// Each partition, with the high watermark or last stable offset that the reader last saw.
     pub parts: Vec<(PartitionId, i64)>,
 }
 
-/// One partition of a ListOffsets.
+/// One partition of a ListOffsets request.
 #[derive(Debug, Clone)]
 pub struct ListOffset {
-    /// Which partition.
+    /// The partition to query.
     pub id: PartitionId,
-    /// The leader epoch that the client believes in, −1 for none.
+    /// The current leader epoch known to the client, or −1 to skip the check.
     pub current_leader_epoch: i32,
     /// A time in milliseconds, or −1 latest, −2 earliest, −3 greatest timestamp, −4 earliest local,
     /// −5 latest tiered.
     pub timestamp: i64,
     /// Whether "latest" is the last stable offset.
     pub read_committed: bool,
-    /// Whether a follower may answer.
+    /// True if a follower may serve the request.
     pub of_any_replica: bool,
 }
 
-/// The answer for one partition; −1 throughout when there is no such record.
+/// The ListOffsets result for one partition. All values are −1 if no record matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedOffset {
-    /// NONE or why not.
+    /// The error code; `NONE` on success.
     pub error: ErrorCode,
-    /// The record's timestamp, −1 for the names.
+    /// The record's timestamp, or −1 for queries such as earliest and latest.
     pub timestamp: i64,
-    /// The offset.
+    /// The offset found, or −1.
     pub offset: i64,
-    /// The epoch of that record's leader, −1 if unknown.
+    /// The leader epoch of the record found, or −1 if unknown.
     pub leader_epoch: i32,
 }
 
 impl ListedOffset {
-    /// No record, for that reason or none.
+    /// Returns a result with no offset. `error` is `NONE` if simply no record matched.
     pub fn unknown(error: ErrorCode) -> ListedOffset {
         ListedOffset { error, timestamp: -1, offset: -1, leader_epoch: -1 }
     }
 }
 
-/// One partition of an OffsetForLeaderEpoch.
+/// One partition of an OffsetForLeaderEpoch request.
 #[derive(Debug, Clone)]
 pub struct EpochEnd {
-    /// Which partition.
+    /// The partition to query.
     pub id: PartitionId,
-    /// The leader epoch that the client believes in, −1 for none.
+    /// The current leader epoch known to the client, or −1 to skip the check.
     pub current_leader_epoch: i32,
-    /// The epoch asked for.
+    /// The leader epoch whose end offset is requested.
     pub leader_epoch: i32,
 }
 
-/// The largest epoch not above the one asked for, and its end; (−1, −1) if there is none.
+/// The OffsetForLeaderEpoch result: the largest epoch not above the requested one, and its end offset. Both are −1 if
+/// there is no such epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EpochEnded {
-    /// NONE or why not.
+    /// The error code; `NONE` on success.
     pub error: ErrorCode,
-    /// The epoch found.
+    /// The largest leader epoch not above the requested one, or −1.
     pub leader_epoch: i32,
-    /// One past its last offset.
+    /// The end offset of that epoch (exclusive), or −1.
     pub end_offset: i64,
 }
 
-/// Give up records.
+/// A request to delete the records before an offset in partitions of one shard.
 #[derive(Debug)]
 pub struct DeleteRecords {
-    /// When to give up waiting for stable storage (REQUEST_TIMED_OUT; the records may be gone all the same).
+    /// When the request fails with `REQUEST_TIMED_OUT`. The records may still be deleted.
     pub deadline: Instant,
-    /// Each partition and the first offset that it shall keep; −1 for its high watermark.
+    /// Each partition with its new log start offset; −1 means the high watermark.
     pub parts: Vec<(PartitionId, i64)>,
 }
 
-/// What became of one partition's records.
+/// The DeleteRecords result for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeletedRecords {
-    /// NONE, or why nothing was given up.
+    /// The error code; `NONE` on success.
     pub error: ErrorCode,
-    /// The partition's first offset from now on; −1 with an error.
+    /// The new log start offset; −1 with an error.
     pub low_watermark: i64,
 }
 
 impl DeletedRecords {
-    /// The answer of a partition that keeps what it has.
+    /// Returns the result for a deletion that failed with `error`.
     pub fn refused(error: ErrorCode) -> DeletedRecords {
         DeletedRecords { error, low_watermark: -1 }
     }
 }
 
-/// What the first shard asks of all, so that disks do not run full. Data directories go by their numbers.
+/// Messages with which shard 0 manages the disk usage of all shards. Data directories are identified by index.
 #[derive(Debug)]
 pub enum DiskRequest {
-    /// How much it has, and half of the room back that it was given and has not filled.
+    /// Asks the shard to report its disk usage and to release half of its unused quota.
     Use,
-    /// It may fill so much more, of each data directory.
+    /// Grants the shard additional quota, one entry per data directory.
     Room(Vec<DirRoom>),
-    /// To the first shard: a batch waits for room.
+    /// Sent to shard 0 when a batch is waiting for quota.
     Short,
-    /// How old its oldest segment is in these data directories that may go.
+    /// Asks for the age of the shard's oldest deletable segment in these data directories.
     Oldest(Vec<usize>),
-    /// Give up its oldest segments.
+    /// Asks the shard to delete its oldest segments.
     GiveUp {
-        /// Those in these data directories.
+        /// Indexes of the data directories to delete from.
         data_dirs: Vec<usize>,
-        /// None that holds anything newer, in seconds since 1970.
+        /// Segments with records received after this time are kept. In seconds since the Unix epoch.
         newest_s: u32,
-        /// No more than hold so many bytes.
+        /// Deletion stops once this many bytes are released.
         bytes: u64,
     },
 }
 
-/// The answer to the request of the same name.
+/// A shard's reply to a `DiskRequest`.
 #[derive(Debug)]
 pub enum DiskReply {
-    /// What it has.
+    /// The shard's disk usage.
     Use {
-        /// Its records, in segments and in the journal alone, in bytes.
+        /// Total size of the shard's records in bytes, including those still only in the journal.
         bytes: u64,
-        /// One for each data directory.
+        /// Usage details for each data directory, by index.
         data_dirs: Vec<DirUse>,
     },
-    /// When the newest record of that segment was received, in seconds since 1970.
+    /// When the oldest deletable segment received its last record, in seconds since the Unix epoch. `None` if no
+    /// segment is deletable.
     Oldest(Option<u32>),
-    /// So many bytes.
+    /// The number of bytes released by deleting segments.
     GivenUp(u64),
-    /// It is known now, or the shard is being stopped.
+    /// The request was handled and has no result, or the shard is shutting down.
     Taken,
 }
 
-/// What a shard has in a data directory, in bytes.
+/// One shard's usage of one data directory, in bytes.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct DirUse {
-    /// What is given up, and still there.
+    /// Bytes of deleted segments whose files have not been removed yet.
     pub going: u64,
-    /// What the journal is going to take whatever comes: for segments, and for its own files.
+    /// Bytes that will be written even if no more records arrive: undrained records, and journal files not created yet.
     pub to_come: u64,
-    /// The room that producers may still fill.
+    /// Bytes that producers may still append.
     pub room: u64,
-    /// How much a batch needs that waits for room.
+    /// Size of the largest batch waiting for quota, in bytes.
     pub wanted: u64,
 }
 
 impl DirUse {
-    /// What a batch that waits needs beyond the room that there is.
+    /// Returns the additional quota that the largest waiting batch needs, in bytes.
     pub(super) fn lacking(&self) -> u64 {
         self.wanted.saturating_sub(self.room)
     }
 }
 
-/// What a shard is told of a data directory.
+/// A grant of disk quota to one shard for one data directory.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct DirRoom {
-    /// So many bytes more may producers fill.
+    /// Additional bytes that producers may append.
     pub more: u64,
-    /// Whether there is no room, nor is any to come.
+    /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
-    /// What its disk has left for everybody, in bytes, if it is known.
+    /// Total free space of the directory's disk in bytes, or `None` if it could not be measured.
     pub free_bytes: Option<u64>,
 }
 
-/// Share partitions of a group.
+/// A set of share partitions that belong to one share group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharesOf {
-    /// The group.
+    /// The share group id.
     pub group: String,
-    /// The partitions.
+    /// The topic partitions.
     pub ids: Vec<PartitionId>,
 }
 
-/// Give a member records.
+/// A request to acquire records for a share group member (KIP-932).
 #[derive(Debug)]
 pub struct ShareAcquire {
-    /// The group.
+    /// The share group id.
     pub group: String,
-    /// The member.
+    /// The id of the acquiring member.
     pub member: String,
-    /// In the order in which they are served.
+    /// The partitions to acquire from, in the order in which they are served.
     pub ids: Vec<PartitionId>,
-    /// Most bytes of all of them together; the first batch found is given even if larger.
+    /// Maximum bytes for all partitions together. The first batch found is returned even if it is larger.
     pub max_bytes: usize,
-    /// With fewer bytes than this nothing is given.
+    /// Nothing is acquired if fewer bytes than this are available.
     pub min_bytes: usize,
-    /// Most records of all of them together; the batch that holds the last of them is given whole.
+    /// Maximum records for all partitions together. The batch that reaches the limit is still acquired in full.
     pub max_records: i64,
-    /// How many records a run of acquired records should have at most.
+    /// Preferred maximum number of records in one acquired range.
     pub batch_size: i64,
-    /// The connection that the member asks by: no two of the broker have the same.
+    /// Id of the member's connection, unique within the broker.
     pub connection: u64,
 }
 
-/// What a member gets of one share partition.
+/// The result of acquiring records from one share partition.
 #[derive(Debug)]
 pub enum ShareAcquired {
-    /// Nothing can be given now: it is being loaded, or too much is in flight.
+    /// No records can be acquired now: the share partition is loading, or too many records are in flight.
     Nothing,
-    /// There are records, from the first offset to the second, but fewer bytes than are wanted.
+    /// Records are available between these two offsets, but they amount to less than `min_bytes`.
     TooFew(i64, i64),
-    /// What is its own now; nothing if others were faster, or the log has no more.
+    /// The records acquired. Empty if other members acquired them first or the end of the log was reached.
     Records {
-        /// Whole batches that hold them, in order, sharing the log's memory.
+        /// The complete batches that contain the acquired records, in offset order. The buffers are shared with the
+        /// log.
         records: Vec<Bytes>,
-        /// Which of their records it has.
+        /// The offset ranges within `records` that the member acquired.
         acquired: Vec<Acquired>,
     },
-    /// Why it cannot be read.
+    /// The share partition cannot be read, for the given reason.
     Refused(ErrorCode),
 }
 
-/// Wait until there may be something to give.
+/// A request to wait until a share partition may have records to acquire.
 #[derive(Debug)]
 pub struct ShareAwait {
-    /// When to answer in any case.
+    /// When to reply even if no records have become available.
     pub deadline: Instant,
-    /// The group.
+    /// The share group id.
     pub group: String,
-    /// The partitions, and between which offsets there was too little for who waits.
+    /// The partitions to watch, each with the offset range (if any) that was already found to hold less than
+    /// `min_bytes`.
     pub parts: Vec<(PartitionId, Option<(i64, i64)>)>,
 }
 
-/// Take acknowledgements.
+/// A request to apply a share group member's acknowledgements.
 #[derive(Debug)]
 pub struct ShareAcknowledge {
-    /// The group.
+    /// The share group id.
     pub group: String,
-    /// The member.
+    /// The id of the acknowledging member.
     pub member: String,
-    /// Each partition's, in order of their offsets.
+    /// The acknowledgements for each partition, in offset order.
     pub parts: Vec<(PartitionId, Vec<Acknowledgement>)>,
 }
 
-/// Why acknowledgements are refused: Kafka's error and a sentence.
+/// The Kafka error code and message with which acknowledgements are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareRefused(pub ErrorCode, pub &'static str);

@@ -1,8 +1,8 @@
-//! One core's loop over its partitions.
+//! A shard: the partitions owned by one core, and the tasks that serve them.
 //!
-//! A request enters by [`Shard::handle`], in the order of the calls; batches are judged and appended one
-//! after another, so that a connection's order is its partitions' order; what must wait for stable storage
-//! waits in the [`purgatory`], not in the loop. [`node`] is what ties the cores of a broker together.
+//! Requests enter through [`Shard::handle`]. Produce batches are validated and appended in the order of those calls, so
+//! each partition sees a connection's batches in the order they were sent. A request that must wait for stable storage
+//! is parked in the [`purgatory`] and does not block later ones. [`node`] connects the shards of a broker.
 
 mod apply;
 mod clock;
@@ -76,9 +76,10 @@ pub(crate) struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     shown: ShownImage,
-    /// Where the start has found partitions, but for those in the usual directory of the only place.
+    /// Partition directories found at startup. With a single data directory, those that have the default name are
+    /// omitted.
     found: RefCell<BTreeMap<PartitionId, Found>>,
-    /// `None` of a broker that is alone.
+    /// Replication state. `None` in single-node mode.
     cluster: Option<Cluster>,
     /// Requests to other shards.
     outgoing: Outgoing,
@@ -87,7 +88,7 @@ pub(crate) struct Shard {
     lane: Lane,
     purgatory: Rc<Purgatory>,
     applies: Applies,
-    /// What partitions take when they are idle.
+    /// Memory reserved for the fixed overhead of each partition.
     held_by_partitions: RefCell<Reservation>,
 
     // Services. Startup recovery calls the ones that are visible outside this module.
@@ -111,69 +112,71 @@ pub(crate) struct Shard {
     stats: ProduceStats,
 }
 
-/// The image that a core's clients see: the newest that every shard has applied. With a newer one they would meet shards that
-/// do not know a new topic, and a transaction could end without its marker there.
+/// The metadata image visible to a core's clients: the latest one that every shard has applied. With a newer image, a
+/// request could reach a shard that does not know a new topic yet, and a transaction could complete without writing its
+/// marker there.
 pub(crate) type ShownImage = Rc<RefCell<Arc<MetadataImage>>>;
 
-/// What this shard asks of others, on its way to the mailbox.
+/// Queue of requests to other shards that have not been put into the mailbox yet.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     queue: RefCell<VecDeque<(usize, Request, local::Sender<Reply>)>>,
     bell: Bell,
 }
 
-/// What a shard starts from.
+/// Parameters and recovered state needed to construct a `Shard`.
 pub(crate) struct ShardStart {
-    /// The core's handle.
+    /// The core's I/O handle.
     pub io: Io,
     /// The broker's data directories.
     pub data_dirs: DataDirs,
-    /// The number of the one that the journal is in.
+    /// Index of the data directory that holds the journal.
     pub journal_dir: usize,
     /// The broker's static settings.
     pub settings: Arc<Settings>,
-    /// The image that the shard starts from.
+    /// The initial metadata image.
     pub image: Arc<MetadataImage>,
-    /// `None` of a broker that is alone.
+    /// Replication state. `None` in single-node mode.
     pub cluster: Option<Cluster>,
-    /// What the core's clients see.
+    /// The metadata image visible to this core's clients.
     pub shown: ShownImage,
-    /// This shard's number, and how many there are.
+    /// This shard's index and the total number of shards.
     pub number: (usize, usize),
-    /// The journal, which has begun.
+    /// The shard's journal, already started.
     pub journal: Journal,
-    /// Tells the core when the disk has failed.
+    /// Signals a fatal disk failure to the core.
     pub failure: DiskFailure,
-    /// The largest batch that an ordinary file of the journal takes, in bytes.
+    /// Size of the largest batch that fits into a regular journal file, in bytes.
     pub largest_batch: usize,
     /// The journal's checkpoint files.
     pub checkpoint: Checkpoint,
-    /// The core's memory by its use.
+    /// The core's memory budget, divided into classes by purpose.
     pub accounts: Accounts,
-    /// Batches of at least so many bytes go past the journal.
+    /// Batches of at least this many bytes bypass the journal and are written directly to their segment.
     pub past_journal: usize,
-    /// Growth of a coordinator's log after which its state is written anew, in bytes.
+    /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     pub snapshot_after_bytes: u64,
-    /// Bytes that may have gone past the journal since the last checkpoint.
+    /// Maximum bytes that may bypass the journal between two checkpoints.
     pub most_extent_bytes: u64,
-    /// As many bytes of the journal as a start may hold in memory.
+    /// Maximum journal bytes that startup recovery may hold in memory.
     pub most_replayed: u64,
-    /// The descriptors that the core may use for segments.
+    /// The core's file descriptor budget for segments.
     pub descriptors: SegmentDescriptors,
-    /// Where the start has found partitions, but for those in the usual directory of the only place.
+    /// Partition directories found at startup. With a single data directory, those that have the default name are
+    /// omitted.
     pub found: BTreeMap<PartitionId, Found>,
-    /// The room that is kept for the next start.
+    /// Disk space reserved for the next startup.
     pub reserve: Reserve,
-    /// How much of the disk the broker may take.
+    /// Limit on the broker's disk usage, if one is configured.
     pub max_disk: Option<MaxDisk>,
-    /// What the journals of all shards take, in bytes.
+    /// Disk space used by the journals of all shards, in bytes.
     pub journal_bytes: u64,
-    /// When the wall clock was last taken for right, in seconds since 1970; 0 if nobody knows.
+    /// The last trusted wall-clock time, in seconds since the Unix epoch; 0 if unknown.
     pub clock_s: u32,
 }
 
 impl Shard {
-    /// A shard without partitions; [`Shard::run`] starts its tasks.
+    /// Creates a shard with no partitions. [`Shard::run`] starts its tasks.
     pub(crate) fn new(start: ShardStart) -> Rc<Shard> {
         Rc::new_cyclic(|shard: &Weak<Shard>| {
             Shard::assemble(start, Upcall::new(shard.clone() as _), Upcall::new(shard.clone() as _))
@@ -309,13 +312,13 @@ impl Shard {
         io.spawn(Class::Foreground, async move { shard.shares.keep_share_locks().await });
     }
 
-    /// Starts the task that hands durable groups to their partitions.
+    /// Starts the task that applies durable journal commit groups to their partitions.
     pub(crate) fn run_settling(self: &Rc<Shard>) {
         let shard = self.clone();
         self.context.io.spawn(Class::Foreground, async move { shard.settle_durable_groups().await });
     }
 
-    /// Asks the shard of that number, which may be this one.
+    /// Sends `request` to the shard with index `shard`, which may be this one. Returns a receiver for the reply.
     fn ask(self: &Rc<Shard>, shard: usize, request: Request) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
         if shard == self.context.number {
@@ -327,19 +330,20 @@ impl Shard {
         receiver
     }
 
-    /// The next request of this shard to another one.
+    /// Waits for the next request that this shard sends to another shard.
     pub(super) async fn next_outgoing(&self) -> (usize, Request, local::Sender<Reply>) {
         self.outgoing.bell.until(|| self.outgoing.queue.borrow_mut().pop_front()).await
     }
 
-    /// Takes a request. Produces are judged in the order of these calls; others are answered when they can be.
+    /// Dispatches a request. Produce requests are validated in the order of these calls; other requests may complete in
+    /// any order.
     ///
     /// # Panics
-    /// If it names a partition of another shard: who asks must know the owner.
+    /// If the request names a partition of another shard. The caller must route requests to the owning shard.
     pub(crate) fn handle(self: &Rc<Shard>, request: Request, reply: ReplyTo) {
         assert!(
             request.names_only(|id| owner(id, self.context.shards) == self.context.number),
-            "a shard is asked for its own partitions"
+            "a request must only name partitions that this shard owns"
         );
         let io = &self.context.io;
         match request {
@@ -447,7 +451,7 @@ impl Shard {
                 self.applies.bell.ring();
             }
             Request::Show(image) => {
-                assert!(image.offset <= self.context.image.borrow().offset, "what clients see is applied");
+                assert!(image.offset <= self.context.image.borrow().offset, "a metadata image must be applied before it is published");
                 *self.shown.borrow_mut() = image;
                 reply.send(Reply::Show);
             }
@@ -461,7 +465,8 @@ impl Shard {
         }
     }
 
-    /// Answers a request part by part, in turns.
+    /// Spawns a task that computes a result for each of `parts`, yielding periodically, and sends all results in one
+    /// reply.
     fn answer_each<T: 'static, U: 'static>(
         self: &Rc<Shard>,
         parts: Vec<T>,
@@ -476,7 +481,7 @@ impl Shard {
         });
     }
 
-    /// Whoever waited for news under that token no longer does.
+    /// Cancels the wait for new records that is registered under the given key.
     pub(super) fn cancel(&self, asker: purgatory::Asker) {
         if planted!(WaiterOutlivesFetch) {
             return;
@@ -484,13 +489,13 @@ impl Shard {
         self.purgatory.cancel(asker);
     }
 
-    /// Requests that wait here.
+    /// Returns the number of requests waiting in this shard's purgatory.
     pub(super) fn waiting(&self) -> usize {
         self.purgatory.waiting()
     }
 
-    /// Ends the shard cleanly: everything in segments, and a checkpoint after which there is nothing to replay.
-    /// Whether it was clean.
+    /// Shuts the shard down: drains all records to segments and writes a checkpoint that leaves nothing to replay.
+    /// Returns true if the shutdown was clean.
     async fn stop(self: &Rc<Shard>) -> bool {
         self.context.stopping.set(true);
         self.health.appends_blocked().ring();
@@ -502,17 +507,18 @@ impl Shard {
         self.context.journal.idle_or(&self.context.failure).await;
         let result = self.house.stop_cleanly().await;
         if let Err(error) = &result {
-            tracing::warn!("the clean stop did not complete ({error}); the next start replays the journal");
+            tracing::warn!("clean shutdown did not complete ({error}); the next startup will replay the journal");
         }
         result.is_ok()
     }
 
-    /// Shows what is only a state.
+    /// Samples the shard's current state into its gauges.
     pub(crate) fn publish_figures(&self) {
         let stats = self.context.io.stats();
         stats.partitions.set(self.context.partitions.borrow().len() as i64);
         stats.waiting.set(self.waiting() as i64);
-        // These two ask nobody: logs and their cache keep to their bounds by themselves.
+        // These two classes do not reserve from the memory budget: the logs and the tail cache enforce their own
+        // limits.
         stats.accounts[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
         stats.accounts[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
         stats.journal.files.set(self.context.journal.files_in_use() as i64);

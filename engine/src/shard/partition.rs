@@ -1,8 +1,11 @@
-//! A partition on the core that owns it: its log, its leader's state, and who waits for it.
+//! A partition on its owning core: the log, the leader state and the waiting requests.
 //!
-//! This is where the log, which knows no clients, meets what a client may be told. Invariant: nothing at or
-//! above the high watermark is shown, and the high watermark never passes the durable end; a reader of
-//! committed records is shown nothing at or above the last stable offset.
+//! The log knows nothing about clients; this layer decides what they may append and see.
+//!
+//! Invariants:
+//! - No record at or above the high watermark is visible.
+//! - The high watermark never exceeds the durable end offset.
+//! - A `read_committed` consumer sees no record at or above the last stable offset.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -29,49 +32,50 @@ use crate::record::control::end_transaction_marker;
 use crate::record::validate::{Append, Origin, Rejected};
 use crate::record::{Codec, Scratch, TimestampType, TopicRules, Validated, validate};
 
-/// A partition that this core has a replica of.
+/// The local replica of a partition, owned by one core.
 pub(crate) struct Partition {
-    /// Its log.
+    /// The partition's log.
     pub log: SharedLog,
-    /// `topic-partition`, for messages.
+    /// `<topic>-<partition>`, for log and error messages.
     pub name: Rc<str>,
-    /// `None` on a broker that is alone, and during a start.
+    /// Replication state. `None` in single-node mode and during startup.
     pub(super) replicated: Option<Box<Replicated>>,
     home: Home,
     role: Leader,
     rules: TopicRules,
     relaxed: bool,
-    /// Whether records may be deleted at all (`cleanup.policy`).
+    /// True if `cleanup.policy` includes `delete`.
     deletes: bool,
-    /// Whether a coordinator keeps its state in it.
+    /// True for an internal topic, in which a coordinator stores its state.
     is_internal: bool,
 }
 
-/// What a partition demands of batches.
+/// The rules against which a partition's incoming batches are validated.
 pub(crate) struct BatchRules {
-    /// The topic's configs.
+    /// The limits derived from the topic's configs.
     pub topic: TopicRules,
-    /// `topic-partition`, for messages.
+    /// `<topic>-<partition>`, for error messages.
     name: Rc<str>,
 }
 
 impl BatchRules {
-    /// The circumstances of an append by a Produce request of that version.
+    /// Returns the validation context for a Produce request of the given version.
     pub(crate) fn append(&self, version: i16, now_ms: i64) -> Append<'_> {
         Append { origin: Origin::Client { produce_version: version }, now_ms, partition: &self.name }
     }
 
-    /// Whether the check of a batch passes over the bytes that came alone, so that it costs no more than these.
+    /// Returns true if validating the batch needs neither decompression nor compression, so its cost is proportional to
+    /// its wire size.
     pub(crate) fn checks_at_once(&self, part: &ProducePart) -> bool {
         let codec = BatchView::parse(&part.records).ok().and_then(|batch| batch.attributes().codec());
         let compresses = self.topic.compression.is_some_and(|(target, _)| Some(target) != codec);
         !compresses && matches!(codec, None | Some(Codec::None))
     }
 
-    /// Checks a batch's bytes.
+    /// Validates a batch without yielding.
     ///
     /// # Errors
-    /// Why they may not be appended.
+    /// The reason why the batch is invalid.
     pub(crate) fn validate<'a>(
         &self,
         part: &'a ProducePart,
@@ -83,28 +87,28 @@ impl BatchRules {
     }
 }
 
-/// What an answer waits for.
+/// The log position that must be reached before a produce or marker response is sent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Awaited {
-    /// The partition.
+    /// The partition that the batch was appended to.
     pub id: PartitionId,
-    /// The epoch in which it was appended: in another one these offsets may be other records'.
+    /// The leader epoch of the append. In another epoch, the same offsets may hold different records.
     pub epoch: i32,
-    /// One past its last offset.
+    /// The end offset of the batch, exclusive.
     pub end: i64,
-    /// Whether it has to be committed, or only durable here.
+    /// True if the batch must be committed on all in-sync replicas; false if local durability is enough.
     pub on_all: bool,
 }
 
-/// A batch that has been judged.
+/// The result of trying to append a batch to a partition.
 pub(crate) enum Outcome {
-    /// It is in the log, durable when the durable end reaches the offset; with this answer.
+    /// The batch is in the log. Holds its end offset, and the result to send once that offset is durable or committed.
     Appended(i64, Produced),
-    /// It is answered at once.
+    /// The result can be sent immediately: the batch was rejected, or duplicates a committed one.
     Answered(Produced),
 }
 
-/// The rules of a topic's configs for batches.
+/// Derives the batch validation rules from a topic's configs.
 fn topic_rules(config: &TopicConfig) -> TopicRules {
     let level = |codec| match codec {
         Codec::Gzip => config.compression_gzip_level,
@@ -123,7 +127,7 @@ fn topic_rules(config: &TopicConfig) -> TopicRules {
     }
 }
 
-/// What a topic's configs ask of its logs.
+/// Derives the log settings from a topic's configs.
 fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
     let retention = Retention {
         ms: config.retention_ms,
@@ -136,12 +140,12 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
         max_lag_ms: config.max_compaction_lag_ms,
         delete_retention_ms: config.delete_retention_ms,
     };
-    // The coordinators write the state of an internal topic anew by themselves, and give up what is before it. Only they know
-    // what is needed: a bound that the broker has for all topics would take the state of groups.
+    // Internal topics get neither compaction nor retention: their coordinators write snapshots and delete the older
+    // records themselves. A broker-wide retention limit would otherwise delete live group state.
     let (is_compacted, deletes) = (config.compact && !is_internal, config.delete && !is_internal);
     LogConfig {
         segment_bytes: config.segment_bytes.max(1) as u64,
-        // What is to be compacted by then must be in a sealed segment.
+        // Only sealed segments are compacted, so roll within `max.compaction.lag.ms`.
         segment_ms: if is_compacted { config.segment_ms.min(config.max_compaction_lag_ms) } else { config.segment_ms },
         segment_jitter_ms: config.segment_jitter_ms,
         segment_index_bytes: config.segment_index_bytes.max(0) as usize,
@@ -151,7 +155,8 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
 }
 
 impl Partition {
-    /// That of `log`, which counts its producers already. It does not lead yet.
+    /// Creates a partition that is not yet a leader. `log` must already be attached to the shard's producer state
+    /// memory.
     pub(crate) fn new(log: Log, home: Home, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
@@ -169,22 +174,22 @@ impl Partition {
         partition
     }
 
-    /// The data directory that it is in.
+    /// Returns the partition's data directory assignment.
     pub(crate) fn home(&self) -> &Home {
         &self.home
     }
 
-    /// Its log has been moved there.
+    /// Updates the data directory assignment after the log has been moved.
     pub(crate) fn move_home(&mut self, home: Home) {
         self.home = home;
     }
 
-    /// The largest batch that the topic takes, in bytes.
+    /// Returns the topic's `max.message.bytes`.
     pub(crate) fn max_message_bytes(&self) -> usize {
         self.rules.max_message_bytes
     }
 
-    /// The topic's settings in force.
+    /// Applies the topic's effective configs.
     pub(crate) fn apply(&mut self, config: &TopicConfig) {
         self.rules = topic_rules(config);
         self.relaxed = config.durability_relaxed;
@@ -192,106 +197,111 @@ impl Partition {
         self.log.borrow_mut().configure(log_config(config, self.is_internal));
     }
 
-    /// From now on it leads, in that epoch.
+    /// Makes this replica the leader for `epoch`.
     pub(crate) fn lead(&mut self, epoch: i32) {
-        assert!(epoch >= self.role.epoch, "{}: a leader epoch does not go back", self.name);
+        assert!(epoch >= self.role.epoch, "{}: the leader epoch must not decrease", self.name);
         (self.role.epoch, self.role.leads) = (epoch, true);
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
     }
 
-    /// It leads no more: who waits is told to look elsewhere. Markers that it takes as a follower void no guard, so that none may stay.
+    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`. Also drops all verification guards,
+    /// because markers appended as a follower would not invalidate them.
     pub(super) fn resign(&mut self) {
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.void_all();
         self.role.leads = false;
     }
 
-    /// The epoch in which it leads, if it does.
+    /// Returns the leader epoch if this replica is the leader.
     pub(crate) fn leads_in(&self) -> Option<i32> {
         self.role.leads.then_some(self.role.epoch)
     }
 
-    /// Whether it leads, and nobody can have taken its place without its knowing.
+    /// Returns true if this replica is the leader and cannot have been replaced without knowing it.
     pub(crate) fn serves(&self) -> bool {
         self.role.leads && self.replicated.as_ref().is_none_or(|it| it.serves())
     }
 
-    /// The epoch in which it shows records, as leader or follower.
+    /// Returns the current leader epoch if this replica may serve reads, as leader or follower.
     pub(super) fn shows_in(&self) -> Option<i32> {
         let follower = || self.replicated.as_ref().filter(|it| it.shows_as_follower(&self.log.borrow()));
         self.leads_in().or_else(|| follower().map(|it| it.replica().epoch()))
     }
 
-    /// Whether it may tell a reader that there is no more: one that is cut off would say so for ever.
+    /// Returns true if this replica may tell a consumer that it has reached the end of the log. An isolated replica
+    /// must not, or the consumer would wait on it forever.
     pub(super) fn knows_end(&self) -> bool {
         if self.role.leads { self.serves() } else { self.replicated.as_ref().is_some_and(|it| it.has_controller()) }
     }
 
-    /// Whether anything can be committed (`min.insync.replicas`).
+    /// Returns true if the ISR satisfies `min.insync.replicas`, so that records can be committed.
     pub(crate) fn has_enough_replicas(&self) -> bool {
         self.replicated.as_ref().is_none_or(|it| it.replica().has_enough_replicas())
     }
 
-    /// Whether it is more than what a reassignment has left.
+    /// Returns true if this broker is an assigned replica; false if the partition was reassigned away.
     pub(crate) fn is_held(&self) -> bool {
         self.replicated.as_ref().is_none_or(|it| it.is_held())
     }
 
-    /// Where the log begins on stable storage of all replicas in sync.
+    /// Returns the lowest durable log start offset among the in-sync replicas.
     pub(crate) fn start_on_all(&self) -> i64 {
         let log = self.log.borrow();
         self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().start_on_all(view(&log)))
     }
 
-    /// NONE, or why no reader is shown an end: a new leader may be behind what the one before it has shown (R17).
+    /// Returns `OFFSET_NOT_AVAILABLE` while a new leader's high watermark may be lower than one that its predecessor
+    /// exposed, else `NONE` (replication R17: clients never see the high watermark move back).
     pub(crate) fn check_shown(&self) -> ErrorCode {
         let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
         if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
     }
 
-    /// One past the last record that is on stable storage of every replica in sync.
+    /// Returns the end offset (exclusive) of the records that are durable on every in-sync replica.
     pub(crate) fn committed_end(&self) -> i64 {
         self.log.borrow().committed_end()
     }
 
-    /// One past the last offset that anyone may see.
+    /// Returns the high watermark: the end offset (exclusive) of the records visible to consumers.
     pub(crate) fn high_watermark(&self) -> i64 {
         let log = self.log.borrow();
         if planted!(HighWatermarkIsLogEnd) {
             return log.log_end_offset();
         }
         let high_watermark = log.committed_end();
-        assert!(high_watermark <= log.log_end_offset(), "nothing is committed that is not in the log");
+        assert!(high_watermark <= log.log_end_offset(), "the high watermark must not exceed the log end offset");
         high_watermark
     }
 
-    /// One past the last offset that a reader may see: the last stable offset for those of committed records.
+    /// Returns the last stable offset if `read_committed`, otherwise the high watermark.
     pub(crate) fn visible_end(&self, read_committed: bool) -> i64 {
         if read_committed { self.log.borrow().last_stable_offset() } else { self.high_watermark() }
     }
 
-    /// Whether a producer is answered before the flush. One that asks for all replicas never is, where there are others.
+    /// Returns true if a produce with these `acks` is acknowledged before the flush (`durability=relaxed`). Never true
+    /// for acks=all on a partition with followers.
     pub(crate) fn is_relaxed(&self, acks: i16) -> bool {
         self.relaxed && (acks != -1 || self.replicated.as_ref().is_none_or(|it| !it.has_followers()))
     }
 
-    /// Whether a coordinator keeps its state in it.
+    /// Returns true for an internal topic, in which a coordinator stores its state.
     pub(super) fn is_internal(&self) -> bool {
         self.is_internal
     }
 
-    /// Whether its oldest records may go when the disk runs full: not what coordinators keep.
+    /// Returns true if `--max-disk` may delete this partition's oldest records. Internal and compact-only topics are
+    /// exempt.
     pub(crate) fn may_give_up(&self) -> bool {
         self.deletes && !self.is_internal
     }
 
-    /// The offset that the log shall begin at when a client wants it to begin at `offset`, −1 for the high
-    /// watermark.
+    /// Validates a DeleteRecords `offset` (−1 means the high watermark) and returns the new log start offset.
     ///
     /// # Errors
-    /// POLICY_VIOLATION where nothing is deleted, OFFSET_OUT_OF_RANGE for what no consumer could have read.
+    /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`; `OFFSET_OUT_OF_RANGE` if the offset is
+    /// beyond the high watermark; `NOT_LEADER_OR_FOLLOWER`.
     pub(crate) fn start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
         if !self.deletes {
             return Err(ErrorCode::PolicyViolation);
@@ -300,20 +310,23 @@ impl Partition {
         self.own_start_to_be(if is_all { self.high_watermark() } else { offset })
     }
 
-    /// Where the log begins when the broker itself has given up what is before `offset`.
+    /// Validates `offset` as a new log start offset, ignoring the cleanup policy, and returns it.
     ///
     /// # Errors
-    /// OFFSET_OUT_OF_RANGE; NOT_LEADER_OR_FOLLOWER, also while a new leader does not know yet whether that is committed.
+    /// `OFFSET_OUT_OF_RANGE` if it is negative or beyond the high watermark. `NOT_LEADER_OR_FOLLOWER` if this is not
+    /// the leader, or is a new leader that cannot tell yet whether the offset is committed.
     pub(crate) fn own_start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
         let is_committed = (0..=self.high_watermark()).contains(&offset);
-        // Where full disks keep followers out, it may not get to know more before something goes.
+        // A new leader accepts offsets already known to be committed. If full disks block its followers, its high
+        // watermark may not advance until something is deleted.
         if !self.serves() || !is_committed && self.check_shown() != ErrorCode::None {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         is_committed.then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
     }
 
-    /// NONE, or why a reader that believes in `epoch` is turned away (KIP-320). A follower too tells it that it is behind, or ahead.
+    /// Checks a reader's leader `epoch` (KIP-320) and whether this replica may serve it. Returns `NONE` if so. A
+    /// follower also reports stale and unknown epochs.
     pub(super) fn check_reader(&self, epoch: i32, of_any_replica: bool) -> ErrorCode {
         let own = self.replicated.as_ref().map_or(self.role.epoch, |it| it.replica().epoch());
         let shows = if of_any_replica { self.shows_in() } else { self.leads_in() };
@@ -326,10 +339,11 @@ impl Partition {
         }
     }
 
-    /// What a batch's bytes must keep to, which is checked before there need be room for it.
+    /// Returns the rules for validating a batch, which happens before any wait for space.
     ///
     /// # Errors
-    /// KAFKA_STORAGE_ERROR if it takes no batches, NOT_LEADER_OR_FOLLOWER unless it serves.
+    /// `KAFKA_STORAGE_ERROR` if the log is suspended, unwritable or on a full disk. `NOT_LEADER_OR_FOLLOWER` if this is
+    /// not the active leader or the log is being truncated.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
         if !self.serves() {
             return Err(ErrorCode::NotLeaderOrFollower);
@@ -343,18 +357,19 @@ impl Partition {
         Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
     }
 
-    /// The part is not taken now; its producer is going to send it again.
+    /// Records that a batch was rejected with a retriable error, so that the producer's later batches cannot overtake
+    /// its retry.
     pub(crate) fn note_refused(&mut self, part: &ProducePart) {
         if let Ok(batch) = BatchView::parse(&part.records) {
             self.role.refusals.note(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
         }
     }
 
-    /// The answer to a batch that was rejected.
+    /// Converts a validation failure into a produce result.
     pub(crate) fn refused(&self, refusal: Rejected) -> Produced {
-        tracing::debug!(partition = &*self.name, "batch refused: {}", refusal.detail);
+        tracing::debug!(partition = &*self.name, "rejected invalid batch: {}", refusal.detail);
         Produced {
-            error: ErrorCode::from_code(refusal.reason.code()).expect("a rejection has one of Kafka's codes"),
+            error: ErrorCode::from_code(refusal.reason.code()).expect("a validation failure must map to a Kafka error code"),
             base_offset: -1,
             log_append_time_ms: -1,
             log_start_offset: if refusal.tells_log_start { self.log.borrow().log_start_offset() } else { -1 },
@@ -367,7 +382,8 @@ impl Partition {
         }
     }
 
-    /// Whether the producer's transaction is open here, or the guard that its first batch needs.
+    /// Reports that the producer's transaction is open in this partition, or else issues the guard that its first batch
+    /// must carry.
     pub(crate) fn verify_transaction(&mut self, wanted: &VerifyTransaction) -> Verification {
         match self.log.borrow_mut().producers().has_open_transaction(wanted.producer_id, wanted.epoch) {
             true => Verification::Open,
@@ -375,7 +391,7 @@ impl Partition {
         }
     }
 
-    /// Whether the producer may open a transaction with this batch, or go on with one.
+    /// Checks that a transactional batch continues an open transaction or is allowed to open one.
     fn check_transaction(&self, log: &mut Log, batch: &Incoming, guard: Option<Guard>) -> Result<(), ErrorCode> {
         let producers = log.producers();
         if !batch.transactional || producers.has_open_transaction(batch.producer_id, batch.epoch) {
@@ -383,17 +399,17 @@ impl Partition {
         }
         let known = producers.knows(batch.producer_id);
         if producers.is_full_of_transactions() {
-            // What Kafka answers while it cannot tell yet whether the transaction may be opened: clients ask again.
+            // Kafka returns this retriable error while it cannot yet verify a transaction.
             return Err(ErrorCode::NotEnoughReplicas);
         }
         self.role.verifications.check(batch.producer_id, batch.first_sequence, guard, known)
     }
 
-    /// Whether a coordinator may append records in the producer's transaction.
+    /// Checks that a coordinator may append records within the producer's transaction.
     ///
     /// # Errors
-    /// INVALID_PRODUCER_EPOCH, INVALID_TXN_STATE if the transaction is not open here and the guard is void, or
-    /// COORDINATOR_NOT_AVAILABLE if there is no room for another.
+    /// `INVALID_PRODUCER_EPOCH`; `INVALID_TXN_STATE` if the transaction is not open here and the guard is invalid;
+    /// `COORDINATOR_NOT_AVAILABLE` if there is no memory for another open transaction.
     pub(crate) fn check_own(&mut self, producer_id: i64, epoch: i16, guard: Option<Guard>) -> Result<(), ErrorCode> {
         let (first_sequence, last_sequence) = (NO_SEQUENCE, NO_SEQUENCE);
         let incoming = Incoming { producer_id, epoch, first_sequence, last_sequence, transactional: true };
@@ -410,15 +426,17 @@ impl Partition {
         }
     }
 
-    /// The epoch of its leader.
+    /// Returns the epoch in which this replica is, or last was, the leader.
     pub(crate) fn leader_epoch(&self) -> i32 {
         self.role.epoch
     }
 
-    /// Ends a transaction: gives what its answer waits for. The journal has room.
+    /// Appends a transaction marker and returns the position that must be committed before responding. The caller must
+    /// have ensured journal space.
     ///
     /// # Errors
-    /// INVALID_PRODUCER_EPOCH, TRANSACTION_COORDINATOR_FENCED; or why it takes none now.
+    /// `INVALID_PRODUCER_EPOCH` or `TRANSACTION_COORDINATOR_FENCED` for a stale marker, or a retriable error if the
+    /// partition cannot accept appends now.
     pub(crate) fn append_marker(
         &mut self,
         journal: &Journal,
@@ -441,14 +459,15 @@ impl Partition {
         log.producers().check_marker(&part.marker, part.bumped)?;
         self.role.verifications.ended(part.marker.producer_id, part.marker.producer_epoch, part.bumped);
         let bytes = end_transaction_marker(&part.marker, now_ms);
-        let view = BatchView::parse(&bytes).expect("a marker parses");
+        let view = BatchView::parse(&bytes).expect("a freshly encoded marker must parse");
         let end = log.append(journal, &view, self.role.epoch).end_offset;
         Ok(Awaited { id: log.id, epoch: self.role.epoch, end, on_all: true })
     }
 
-    /// Judges the producer's sequence and transaction and appends. The journal has room.
+    /// Checks the producer's sequence number and transaction state, then appends the batch. The caller must have
+    /// ensured journal space.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &Validated<'_>, guard: Option<Guard>) -> Outcome {
-        assert!(self.role.leads, "{}: only a leader gives offsets", self.name);
+        assert!(self.role.leads, "{}: only the leader may assign offsets", self.name);
         let committed_end = self.committed_end();
         let mut log = self.log.borrow_mut();
         let log_start_offset = log.log_start_offset();
@@ -486,7 +505,7 @@ impl Partition {
                 }
                 SequenceCheck::Reject(error) => return refused(error),
                 SequenceCheck::Duplicate(original) => {
-                    // Kafka gives a duplicate's timestamp also where records keep their own time.
+                    // Kafka returns the original's timestamp for a duplicate, even with `CreateTime`.
                     let answer = done(original.base_offset, original.timestamp);
                     if planted!(DuplicateAnsweredEarly) {
                         return Outcome::Answered(answer);
@@ -500,7 +519,7 @@ impl Partition {
                 }
             }
         }
-        let view = BatchView::parse(&batch.batch).expect("a validated batch parses");
+        let view = BatchView::parse(&batch.batch).expect("a validated batch must parse");
         let appended = log.append(journal, &view, self.role.epoch);
         if batch.is_transactional {
             self.role.verifications.opened(view.producer_id());
@@ -508,17 +527,18 @@ impl Partition {
         Outcome::Appended(appended.end_offset, done(appended.base_offset, batch.log_append_time_ms.unwrap_or(-1)))
     }
 
-    /// Appends a batch that this broker itself made. The journal has room.
+    /// Appends a batch created by this broker. The caller must have ensured journal space.
     pub(crate) fn append_own(&mut self, journal: &Journal, batch: &[u8]) {
-        assert!(self.role.leads, "{}: only a leader gives offsets", self.name);
-        let view = BatchView::parse(batch).expect("the broker's own batches parse");
+        assert!(self.role.leads, "{}: only the leader may assign offsets", self.name);
+        let view = BatchView::parse(batch).expect("a batch encoded by the broker must parse");
         if view.attributes().is_transactional() {
             self.role.verifications.opened(view.producer_id());
         }
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Settles the part when what it waits for has come, or cannot any more.
+    /// Completes entry `part` of `pending` when the `awaited` position is reached, or fails it when that becomes
+    /// impossible.
     pub(crate) fn wait_committed(&mut self, awaited: Awaited, pending: &Rc<PendingProduce>, part: usize) {
         let (Awaited { epoch, end, on_all, .. }, durable_end) = (awaited, self.log.borrow().durable_end_offset());
         match () {
@@ -535,12 +555,13 @@ impl Partition {
         }
     }
 
-    /// Who waits for all replicas does so in vain, for now.
+    /// Fails with `error` all requests that are waiting for the in-sync replicas.
     pub(super) fn refuse_uncommitted(&mut self, error: ErrorCode) {
         self.role.produces.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
     }
 
-    /// Answers the reader when there is something at or above `seen_end`; false if there is already.
+    /// Registers a reader to be woken by records at or above `seen_end`. Returns false, without registering, if such
+    /// records are already visible or this replica cannot serve reads.
     pub(crate) fn wait_news(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
         if self.shows_in().is_none() || self.visible_end(read_committed) > seen_end {
             return false;
@@ -550,12 +571,12 @@ impl Partition {
         true
     }
 
-    /// The durable end has moved, or the committed one.
+    /// Completes waiting producers and readers after the durable or committed end offset has advanced.
     pub(crate) fn on_committed(&mut self) {
         let ends = [self.committed_end(), self.log.borrow().durable_end_offset()];
         for (waiting, reached) in [&mut self.role.produces, &mut self.role.flushes].into_iter().zip(ends) {
             while waiting.front().is_some_and(|(end, _, _)| *end <= reached) {
-                let (_, pending, part) = waiting.pop_front().expect("there is a front");
+                let (_, pending, part) = waiting.pop_front().expect("the queue was just checked to be non-empty");
                 pending.settle(part, None);
             }
         }
@@ -567,18 +588,20 @@ impl Partition {
         }
     }
 
-    /// The partition leaves this core: who waits is told to look elsewhere.
+    /// Fails all waiting producers with `error` and wakes all waiting readers.
     pub(crate) fn close(&mut self, error: ErrorCode) {
         self.refuse_uncommitted(error);
         self.role.flushes.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
         self.role.readers.answer_all();
     }
 
-    /// The frame of a read's answer: the ends, and whether `offset` can be read (Kafka's checks, in order).
+    /// Validates a read with Kafka's checks, in Kafka's order. Returns a result that has the partition's offsets or an
+    /// error, but no records yet.
     pub(crate) fn read_frame(&self, from: &ReadFrom) -> ReadPart {
         let ReadFrom { current_leader_epoch, last_fetched_epoch, offset, of_any_replica, .. } = *from;
         let high_watermark = self.high_watermark();
-        // What is committed stays true. That there is no more, a leader cannot say that may have been replaced.
+        // A leader that may have been replaced can still serve committed records, but must not claim that there are no
+        // more.
         let cut_off = if offset >= high_watermark && !self.knows_end() {
             ErrorCode::NotLeaderOrFollower
         } else {
@@ -613,20 +636,21 @@ impl Partition {
         frame
     }
 
-    /// The end of the largest epoch not above the one asked for.
+    /// Returns the largest leader epoch not above `leader_epoch`, and its end offset.
     pub(crate) fn epoch_end(&self, current_leader_epoch: i32, leader_epoch: i32) -> EpochEnded {
         let error = self.check_reader(current_leader_epoch, false);
         if error != ErrorCode::None {
             return EpochEnded { error, leader_epoch: -1, end_offset: -1 };
         }
-        // The committed end of a new leader may be below what a reader has had.
+        // Use the durable end: a new leader's committed end may be below offsets that the reader has already consumed.
         let mut log = self.log.borrow_mut();
         let end = log.durable_end_offset();
         let (leader_epoch, end_offset) = log.epochs().end_of(leader_epoch, end);
         EpochEnded { error, leader_epoch, end_offset }
     }
 
-    /// An offset by name: −1 latest that is visible, −2 earliest, −4 earliest local, −5 latest tiered. `None` for a time.
+    /// Resolves a special ListOffsets timestamp: −1 latest visible, −2 earliest, −4 earliest local, −5 latest tiered.
+    /// Returns `None` for any value that needs a search of the log.
     pub(crate) fn named_offset(&self, timestamp: i64, read_committed: bool) -> Option<ListedOffset> {
         let offset = match timestamp {
             -1 => self.visible_end(read_committed),
@@ -650,7 +674,7 @@ mod tests {
     #[test]
     fn a_bound_for_all_topics_is_none_for_the_state_of_groups() {
         let config = TopicConfig { retention_bytes: 1_000, retention_ms: 1_000, ..TopicConfig::default() };
-        assert!(config.delete, "the policy of __share_group_state");
+        assert!(config.delete, "the test needs cleanup.policy=delete, as on __share_group_state");
         assert_eq!(log_config(&config, false).retention.bytes, 1_000);
         assert_eq!(log_config(&config, true).retention, Retention::ALL);
     }

@@ -13,5 +13,5 @@ pub(super) mod verification;
 use super::message::Produced;
 use super::partition::Awaited;
 
-/// A part's answer, and what it waits for.
+/// The produce result for one partition, and the offset (if any) that must be committed before it is sent.
 type Appended = (Produced, Option<Awaited>);

@@ -1,8 +1,10 @@
-//! Requests that wait: a produce or a marker for stable storage, a reader for news; each until its deadline.
+//! Delayed requests, each with a deadline: produces and markers waiting for stable storage, and readers waiting for new
+//! records.
 //!
-//! Invariant: each is answered exactly once, by what it waits for, by its deadline, by its partition's end, or
-//! because it is no longer waited for; and it then stands in no list any more. It knows no logs: partitions say what
-//! has happened.
+//! The purgatory does not inspect logs; partitions report progress to it.
+//!
+//! Invariant: each request is completed exactly once, by its condition, its deadline, the closing of its partition or
+//! cancellation. It is then removed from all wait lists.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -14,18 +16,18 @@ use crate::io::local::Bell;
 use crate::io::{Instant, Io};
 use crate::protocol::ErrorCode;
 
-/// A produce request of which some parts are not yet on stable storage.
+/// A produce request that is waiting for some of its batches to reach stable storage.
 pub(crate) struct PendingProduce {
     results: RefCell<Vec<Produced>>,
-    /// Which parts still wait.
+    /// For each partition of the request, whether it is still waiting.
     waiting: RefCell<Vec<bool>>,
     remaining: Cell<usize>,
-    /// Makes the answer of the results.
+    /// Converts the results into the reply.
     answer: fn(Vec<Produced>) -> Reply,
     waiter: Waiter,
 }
 
-/// Who is to be answered, and where its deadline is noted.
+/// A delayed request's reply channel and its entry in the deadline map.
 struct Waiter {
     reply: Cell<Option<ReplyTo>>,
     deadline: Cell<Option<Key>>,
@@ -39,7 +41,7 @@ impl Waiter {
         Waiter { reply: Cell::new(Some(reply)), deadline: Cell::new(None), purgatory: purgatory.clone() }
     }
 
-    /// Takes the right to answer, once; the deadline no longer matters.
+    /// Takes the reply channel and cancels the deadline. Returns `None` if the request was already completed.
     fn take(&self) -> Option<ReplyTo> {
         let reply = self.reply.take()?;
         if let Some(key) = self.deadline.take() {
@@ -50,8 +52,8 @@ impl Waiter {
 }
 
 impl PendingProduce {
-    /// The results as they are if all goes well; `waiting` says which parts wait, `answer` what becomes of the
-    /// results. Answers at once if none waits.
+    /// Creates a delayed produce. `results` are the results on success, `waiting` marks the entries that must still be
+    /// completed, and `to_reply` builds the reply. Replies immediately if no entry is waiting.
     pub(crate) fn new(
         results: Vec<Produced>,
         waiting: Vec<bool>,
@@ -59,7 +61,7 @@ impl PendingProduce {
         purgatory: &Rc<Purgatory>,
         answer: fn(Vec<Produced>) -> Reply,
     ) -> Rc<PendingProduce> {
-        assert_eq!(results.len(), waiting.len(), "each part has its result");
+        assert_eq!(results.len(), waiting.len(), "results and waiting flags must have the same length");
         let remaining = waiting.iter().filter(|waits| **waits).count();
         let (results, waiting) = (RefCell::new(results), RefCell::new(waiting));
         let pending = Rc::new(PendingProduce {
@@ -73,7 +75,7 @@ impl PendingProduce {
         pending
     }
 
-    /// Parts that still wait fail with REQUEST_TIMED_OUT at `deadline`.
+    /// Sets the deadline at which partitions that are still waiting fail with `REQUEST_TIMED_OUT`.
     pub(crate) fn expire_at(self: &Rc<PendingProduce>, deadline: Instant) {
         if self.remaining.get() > 0 {
             let key = self.waiter.purgatory.add(deadline, Expiring::Produce(self.clone()));
@@ -81,7 +83,8 @@ impl PendingProduce {
         }
     }
 
-    /// One part is settled: as promised, or with an error. The last one answers the request.
+    /// Completes entry `part` with its prepared result, or with `error` if given. Completing the last entry sends the
+    /// reply.
     pub(crate) fn settle(&self, part: usize, error: Option<ErrorCode>) {
         if !std::mem::replace(&mut self.waiting.borrow_mut()[part], false) {
             return;
@@ -107,24 +110,24 @@ impl PendingProduce {
     }
 }
 
-/// A reader that waits for news of some partitions.
+/// A reader waiting for new records in one or more partitions.
 pub(crate) struct PendingAwait {
     waiter: Waiter,
-    /// Bytes that must still come before it is answered.
+    /// Bytes that must still arrive before the wait completes.
     missing: Cell<u64>,
-    /// No two of a core have the same.
+    /// Id of this wait, unique within the core.
     number: u64,
-    /// Under what it can be cancelled.
+    /// The key under which the wait can be cancelled, if any.
     asker: Option<Asker>,
-    /// Where it is noted.
+    /// The wait lists in which this reader is registered.
     noted: RefCell<Vec<Rc<Readers>>>,
 }
 
-/// Who asked: a core, and its token.
+/// Identifies a request by the index of the sending core and that core's request token.
 pub(crate) type Asker = (usize, u64);
 
 impl PendingAwait {
-    /// To be answered once: when `min_bytes` have come, and at `deadline` at the latest.
+    /// Creates a wait that completes when `min_bytes` have arrived, or at `deadline`.
     pub(crate) fn new(
         reply: ReplyTo,
         min_bytes: u64,
@@ -143,7 +146,7 @@ impl PendingAwait {
         pending
     }
 
-    /// Whether it has been answered.
+    /// Returns true if the reply has been sent.
     pub(crate) fn is_answered(&self) -> bool {
         let reply = self.waiter.reply.take();
         let is_answered = reply.is_none();
@@ -151,13 +154,13 @@ impl PendingAwait {
         is_answered
     }
 
-    /// So many bytes have come. Whether they are enough.
+    /// Counts `bytes` of new records. Returns true once the requested minimum is reached.
     fn has_enough_with(&self, bytes: u64) -> bool {
         self.missing.set(self.missing.get().saturating_sub(bytes));
         self.missing.get() == 0
     }
 
-    /// There is news, or no more time.
+    /// Sends the reply and removes the reader from all wait lists. Does nothing if already completed.
     pub(crate) fn answer(&self) {
         let Some(reply) = self.waiter.take() else { return };
         for readers in self.noted.take() {
@@ -170,22 +173,22 @@ impl PendingAwait {
     }
 }
 
-/// The readers that wait for news of one thing, each once.
+/// The readers waiting for new records in one partition or share partition. Each appears at most once.
 #[derive(Default)]
 pub(crate) struct Readers(RefCell<BTreeMap<u64, Reader>>);
 
 struct Reader {
-    /// The visible end up to which bytes have been counted for it.
+    /// The visible end offset up to which bytes have been counted for this reader.
     seen_end: i64,
     read_committed: bool,
-    /// What the partition had received up to there, in bytes; `None` if nobody can say.
+    /// The partition's cumulative byte count at `seen_end`, or `None` if unknown.
     received: Option<u64>,
     pending: Rc<PendingAwait>,
 }
 
 impl Readers {
-    /// Notes a reader until it is answered. Up to what it sees the partition has `received` so many bytes; `None` if nobody can
-    /// say: then what comes is enough.
+    /// Registers a reader until its wait completes. `received` is the partition's cumulative byte count at the visible
+    /// end; if it is `None`, any new record completes the wait.
     pub(crate) fn add(
         self: &Rc<Readers>,
         seen_end: i64,
@@ -200,16 +203,17 @@ impl Readers {
         let reader = Reader { seen_end, read_committed, received, pending: pending.clone() };
         match readers.insert(pending.number, reader) {
             None => pending.noted.borrow_mut().push(self.clone()),
-            // It names the partition twice: what it has not seen of it once is news.
+            // The request lists this partition twice, so use the lower offset.
             Some(before) => {
-                let reader = readers.get_mut(&pending.number).expect("it was added");
+                let reader = readers.get_mut(&pending.number).expect("the reader was just inserted");
                 reader.seen_end = reader.seen_end.min(before.seen_end);
             }
         }
     }
 
-    /// Answers those who have not seen so much, and for whom it is enough. `end` gives the visible end, for readers of committed
-    /// records or for others, and the bytes that the partition had received up to there.
+    /// Counts newly visible bytes for each reader and completes those that have reached their minimum.
+    /// `end(read_committed)` returns the visible end offset for that isolation level and the cumulative byte count at
+    /// that offset.
     pub(crate) fn show(&self, end: impl Fn(bool) -> (i64, Option<u64>)) {
         let ends = [OnceCell::new(), OnceCell::new()];
         let is_answered = |reader: &mut Reader| {
@@ -230,13 +234,13 @@ impl Readers {
         told.iter().for_each(|pending| pending.answer());
     }
 
-    /// Answers all.
+    /// Completes the waits of all registered readers.
     pub(crate) fn answer_all(&self) {
         let all: Vec<_> = self.0.borrow().values().map(|reader| reader.pending.clone()).collect();
         all.iter().for_each(|pending| pending.answer());
     }
 
-    /// Whether nobody waits.
+    /// Returns true if no reader is waiting.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
@@ -247,11 +251,11 @@ enum Expiring {
     Await(Rc<PendingAwait>),
 }
 
-/// The deadlines of all that wait on one core.
+/// Tracks the deadlines of all delayed requests on one core.
 #[derive(Default)]
 pub(crate) struct Purgatory {
     deadlines: RefCell<BTreeMap<Key, Expiring>>,
-    /// Readers that can be cancelled.
+    /// The waiting readers that can be cancelled, by request key.
     awaits: RefCell<BTreeMap<Asker, Rc<PendingAwait>>>,
     added: Cell<u64>,
     bell: Bell,
@@ -271,7 +275,7 @@ impl Purgatory {
         key
     }
 
-    /// Nobody waits for this answer any more. It may have been given already.
+    /// Ends a reader's wait early because its reply is no longer needed. Does nothing if it has already completed.
     pub(crate) fn cancel(&self, asker: Asker) {
         let pending = self.awaits.borrow().get(&asker).cloned();
         if let Some(pending) = pending {
@@ -279,12 +283,12 @@ impl Purgatory {
         }
     }
 
-    /// How many requests wait.
+    /// Returns the number of delayed requests.
     pub(crate) fn waiting(&self) -> usize {
         self.deadlines.borrow().len()
     }
 
-    /// Answers what is overdue, for ever.
+    /// Task that completes delayed requests at their deadlines. Never returns.
     pub(crate) async fn run(&self, io: &Io) {
         loop {
             let rings = self.bell.rings();
@@ -355,10 +359,10 @@ mod tests {
         other.show(|committed| (if committed { 5 } else { 7 }, Some(50)));
         assert!(all.is_answered() && !committed.is_answered());
         one.show(|committed| (if committed { 6 } else { 7 }, Some(1100)));
-        assert!(committed.is_answered(), "what a transaction held back comes at once");
+        assert!(committed.is_answered(), "bytes held back by a transaction must all count once it ends");
         let late = waits(&purgatory, 100);
         one.add(6, true, None, &late);
         one.show(|_| (7, Some(1101)));
-        assert!(late.is_answered(), "also what had come before");
+        assert!(late.is_answered(), "any new record must complete a wait whose byte position is unknown");
     }
 }

@@ -1,8 +1,11 @@
-//! A shard's partitions as replicas in a cluster: who leads, what is committed, and whom that is told.
+//! Connects a shard's partitions to the replication protocol: leadership, the high watermark and ISR changes.
 //!
-//! [`crate::replication`] decides; here its decisions become what clients see. Logs travel over [`links`]: a leader's by [`leader`],
-//! into a follower's by [`follower`], which has logs cut or emptied by [`log_reset`]; [`repairs`] makes up for damage. The invariant:
-//! whatever has changed a replica or its log is followed by [`Shard::follow_up`] before anything is awaited. A broker that is alone has none of this.
+//! [`crate::replication`] makes the decisions; this module applies them to partitions, clients and coordinators. Its
+//! submodules manage the connections between brokers, send a leader's log, append to a follower's log, truncate or
+//! reset it, and repair corruption. None of this is used in single-node mode.
+//!
+//! Invariant: every change to a replica or its log is followed by [`Shard::propagate_replica_state`] before the next
+//! await.
 
 mod follower;
 mod leader;
@@ -37,56 +40,59 @@ use links::{Link, Upstream};
 use log_reset::Mending;
 use throttles::{ThrottledReplicas, Throttles};
 
-/// Between two looks at the leaders that wait for something. A high watermark that no batch takes along leaves then.
+/// Interval between checks of leaders with outstanding work. A high watermark update that no batch has carried to the
+/// followers is sent then.
 const TICK: Duration = Duration::from_millis(50);
 
-/// What a shard of a cluster has besides its partitions.
+/// The replication state shared by all partitions of a shard.
 pub(crate) struct Cluster {
     own: Sender,
     trust: Trust,
     timing: Timing,
     pub(super) patience: Patience,
     presence: Rc<Presence>,
-    /// The connections that it opens, and those that others have opened, by the broker and shard at the other end.
+    /// Outgoing replication connections, keyed by the peer's broker id and shard. The next field holds the incoming
+    /// ones.
     links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     upstreams: RefCell<BTreeMap<(i32, usize), Rc<Upstream>>>,
-    /// The process of each broker with which a connection has last ended, and when.
+    /// For each broker, the incarnation to which a connection was last lost, and when.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
-    /// The offset of the last image that a follower or the quorum has shown to be old.
+    /// Offset of the last metadata image that a follower or the controller quorum revealed to be stale.
     outdated_image: Cell<Option<i64>>,
-    /// Leaders that are looked at with the next tick.
+    /// Leader partitions to check on the next tick.
     restless: RefCell<BTreeSet<PartitionId>>,
     restless_bell: Bell,
-    /// What is to be asked of the controller.
+    /// ISR changes waiting to be sent to the controller.
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_bell: Bell,
-    /// For replicas that this broker throttles as their leader.
+    /// Rate limiter for replicas that this broker throttles as their leader.
     throttled: Cell<RateLimiter>,
     throttled_replicas: RefCell<ThrottledReplicas>,
 }
 
-/// By what a leader knows whether it may go on.
+/// The clock and peer contact times from which a leader decides whether its lease is still valid.
 struct Presence {
     io: Io,
     contacts: RefCell<Contacts>,
 }
 
-/// What a partition of a cluster has besides its log.
+/// The replication state of one partition.
 pub(super) struct Replicated {
     replica: Replica,
     presence: Rc<Presence>,
-    /// Whether the metadata names this broker among its replicas. If not, it is kept empty until its topic goes: journals may still have
-    /// entries of it, which a new log of that name would be given.
+    /// True if the metadata lists this broker as a replica. Otherwise an empty log is kept until the topic is deleted,
+    /// because old journal entries would be replayed into a new log with the same id.
     is_held: bool,
-    /// Whether its log is being cut or emptied, or waits for a checkpoint: it is given neither appends nor metadata.
+    /// True while the log is being truncated or reset, or waits for a checkpoint. Appends and metadata updates are not
+    /// applied during that time.
     is_being_mended: bool,
-    /// Of a leader: to each follower.
+    /// On a leader, the link to each follower.
     followers: Vec<Outlet>,
-    /// And how many the ISR has.
+    /// On a leader, the size of the ISR.
     in_sync: Option<u64>,
-    /// Of a follower: by which its last append has come.
+    /// On a follower, the connection on which the last append arrived.
     upstream: Option<Rc<Upstream>>,
-    /// And what that has said to be committed.
+    /// On a follower, the high watermark last reported by the leader.
     leaders_high_watermark: i64,
 }
 
@@ -123,13 +129,14 @@ impl Cluster {
 }
 
 impl Replicated {
-    /// Whether it leads, and may take that for true.
+    /// Returns true if this replica is the leader and its lease is valid.
     pub(super) fn serves(&self) -> bool {
         self.replica.takes_produce(self.presence.io.now(), &self.presence.contacts.borrow())
     }
 
-    /// Whether it may show consumers what is committed, as a follower (KIP-392). One without a seat may be far behind, or still have what
-    /// was deleted. Below `holes` it may have a value and not yet its tombstone (K7).
+    /// Returns true if this follower may serve committed records to consumers (KIP-392). It must be electable;
+    /// otherwise it may lag far behind or still hold deleted records. It must also have committed up to the log's
+    /// compaction holes (compaction K7: below that offset it may have a value but not yet its tombstone).
     pub(super) fn shows_as_follower(&self, log: &Log) -> bool {
         let is_eligible = self.is_held && !self.is_being_mended && self.replica.follows_with_seat();
         if planted!(ServesBelowHoles) {
@@ -138,7 +145,7 @@ impl Replicated {
         is_eligible && log.committed_end() >= log.bounds().holes
     }
 
-    /// Whether the metadata that it has are the newest.
+    /// Returns true while this broker's controller lease is valid, so its metadata can be considered current.
     pub(super) fn has_controller(&self) -> bool {
         self.presence.contacts.borrow().has_controller(self.presence.io.now())
     }
@@ -147,7 +154,7 @@ impl Replicated {
         &self.replica
     }
 
-    /// The committed offsets that it is known to lack.
+    /// Returns the number of offsets by which this follower trails the leader's high watermark; 0 on a leader.
     pub(super) fn lag(&self, log: &Log) -> i64 {
         if self.replica.leads() { 0 } else { (self.leaders_high_watermark - log.log_end_offset()).max(0) }
     }
@@ -161,7 +168,7 @@ impl Replicated {
     }
 }
 
-/// A log as its replica sees it.
+/// Returns the offsets and epochs of `log` that the replication state machine needs.
 pub(super) fn view(log: &Log) -> LogView<'_> {
     LogView {
         start: log.log_start_offset(),
@@ -178,29 +185,31 @@ fn process_of(sender: Sender) -> Process {
 
 impl Shard {
     pub(super) fn cluster(&self) -> &Cluster {
-        self.cluster.as_ref().expect("only a shard of a cluster has replicas")
+        self.cluster.as_ref().expect("replication code must not run in single-node mode")
     }
 
-    /// Whether a log is to be made here for that partition.
+    /// Returns true if this shard should have a log for the partition: it is the owning shard and the broker is a
+    /// replica.
     pub(super) fn holds(&self, topic: &Topic, id: PartitionId) -> bool {
         let is_replica =
             |cluster: &Cluster| topic.partitions[id.partition as usize].replicas.contains(&cluster.own.node_id);
         owner(id, self.context.shards) == self.context.number && self.cluster.as_ref().is_none_or(is_replica)
     }
 
-    /// Gives all partitions their first roles, when all that the start has found is durable.
+    /// Assigns every partition its initial leader or follower role. Called once all recovered records are durable.
     pub(super) fn take_first_roles(self: &Rc<Shard>) {
         let (image, ids) = (self.context.image(), self.context.partitions.borrow().keys().copied().collect::<Vec<_>>());
         ids.into_iter().for_each(|id| self.take_role(&image, id));
     }
 
-    /// Brokers have come or gone.
+    /// Updates the role of every partition, after a change to broker registrations or broker configs.
     pub(super) async fn take_all_roles(self: &Rc<Shard>, image: &MetadataImage) {
         let ids: Vec<_> = self.context.partitions.borrow().keys().copied().collect();
         Pace::new(&self.context.io).map(ids, |id| self.take_role(image, id)).await;
     }
 
-    /// Has a partition be what the image says (R11).
+    /// Updates a partition's role, epoch and ISR from `image` (replication R11: a metadata version is applied as a
+    /// whole).
     pub(super) fn take_role(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
         let mut partitions = self.context.partitions.borrow_mut();
         let (Some(cluster), Some(partition), Some(topic)) =
@@ -247,14 +256,17 @@ impl Shard {
         };
         let link = |broker: &i32| Some(Outlet::new(self.link_for(image, *broker, id)?, throttles(*broker)));
         it.followers = followers.filter_map(link).collect();
-        // Whom a leader of this epoch has sent something is a replica again in a later image, and may have a seat by what it has.
+        // Keep the log if a leader of this epoch has already sent it records: a later image makes this broker a replica
+        // again, and it may be electable because of them.
         let is_taken_away = !it.is_held && epoch_before < Some(state.leader_epoch) && log.log_end_offset() > 0;
-        // A voter that has gone on alone may have missed the reassignment that has brought it here: then no other has these records.
+        // After force-standalone, the surviving voter may have missed the reassignment that moved the partition here.
+        // This log may then be the only copy.
         let may_be_last = state.unclean_epoch - log.leader_epochs().latest().unwrap_or(0) > EPOCH_LEAP / 2;
         if is_taken_away && may_be_last && epoch_before.is_none() {
             tracing::warn!(
                 partition = &*partition.name,
-                "this is no replica, and keeps what it has from before a voter went on alone"
+                "no longer a replica of this partition; keeping the log because after force-standalone it \
+                 may be the only copy"
             );
         }
         drop(log);
@@ -264,7 +276,8 @@ impl Shard {
         }
         self.follow_up(partition);
         self.tell_followers(partition);
-        // K7: no member lacks what is below its own H. The image of its unclean election may have been left out.
+        // Compaction K7: an ISR member's log reaches its own holes offset. A leader whose log does not was elected
+        // uncleanly, in an image that this shard may have skipped.
         let ends_below_holes = || partition.log.borrow().log_end_offset() < partition.log.borrow().bounds().holes;
         if partition.leads_in().is_some_and(|epoch| epoch == state.unclean_epoch || ends_below_holes()) {
             accept_loss(&mut partition.log.borrow_mut());
@@ -272,7 +285,8 @@ impl Shard {
         }
     }
 
-    /// Does something to a partition's replica, if there is one.
+    /// Runs `action` on a partition's replication state and propagates the effects. Returns `None` if there is no such
+    /// replica.
     fn with_replica<T>(&self, id: PartitionId, act: impl FnOnce(&mut Replicated, LogView<'_>) -> T) -> Option<T> {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id)?;
@@ -281,24 +295,26 @@ impl Shard {
         Some(result)
     }
 
-    /// More of a partition's log is durable, or it begins later.
+    /// Notifies the replica that its log's durable end offset or start offset has advanced.
     pub(super) fn on_replica_durable(&self, partition: &mut Partition) {
         let Some(it) = &mut partition.replicated else { return };
         it.replica.on_durable(self.context.io.now(), view(&partition.log.borrow()));
         self.follow_up(partition);
     }
 
-    /// A producer, a coordinator or a marker was refused because of this broker's disk: another replica may do better.
+    /// Records that a produce, coordinator write or marker was rejected because of this broker's disk. This may cause
+    /// leadership to move to another replica.
     pub(super) fn note_hindered(&self, id: PartitionId) {
         if self.with_replica(id, |it, log| it.replica.on_hindered(self.context.io.now(), log)).is_some() {
             self.cluster().watch(id);
         }
     }
 
-    /// Has clients, coordinators and other brokers learn what the replica has become.
+    /// Propagates a replica's current state: acknowledges to its leader, applies leadership changes, advances the high
+    /// watermark, and completes or fails waiting requests.
     fn follow_up(&self, partition: &mut Partition) {
         let (cluster, id) = (self.cluster(), partition.log.borrow().id);
-        let it = partition.replicated.as_mut().expect("it has a replica");
+        let it = partition.replicated.as_mut().expect("the partition must have replication state");
         let (leads_in, committed) = (it.replica.leads().then(|| it.replica.epoch()), it.replica.committed());
         let (lacks_replicas, log) = (!it.replica.has_enough_replicas(), partition.log.borrow());
         if let Some(upstream) = it.upstream.as_ref().filter(|it_is| Some(it_is.broker()) == it.replica.leader())
@@ -335,7 +351,7 @@ impl Shard {
         }
     }
 
-    /// A leader may have something for its followers.
+    /// Wakes the links to the partition's followers, because the leader may have something to send.
     pub(super) fn tell_followers(&self, partition: &Partition) {
         if let Some(it) = partition.replicated.as_ref().filter(|it| !it.followers.is_empty()) {
             let id = partition.log.borrow().id;
@@ -344,12 +360,13 @@ impl Shard {
         }
     }
 
-    /// Another node has newer metadata than these.
+    /// Marks the current metadata image as stale, because another node has a newer one.
     pub(crate) fn note_outdated_image(&self) {
         self.cluster().outdated_image.set(Some(self.context.image().offset));
     }
 
-    /// See [`crate::node::Core::is_left_behind`].
+    /// Returns true if the metadata is known to be stale and the controller lease has expired; see
+    /// [`crate::node::Core::is_left_behind`].
     pub(crate) fn is_left_behind(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| {
             cluster.outdated_image.get() == Some(self.context.image().offset)
@@ -357,12 +374,13 @@ impl Shard {
         })
     }
 
-    /// The controller has answered a heartbeat; see [`Contacts::on_heartbeat_answered`].
+    /// Extends the lease after the controller has responded to a heartbeat; see [`Contacts::on_heartbeat_response`].
     pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().presence.contacts.borrow_mut().on_heartbeat_answered(sent, unconfirmed);
     }
 
-    /// Lets time pass for the leaders that wait for something, for ever.
+    /// Task that periodically checks leaders with outstanding work for lagging followers, ISR changes and lease expiry.
+    /// Never returns.
     pub(super) async fn watch_followers(self: Rc<Shard>) {
         let (cluster, pace) = (self.cluster(), Pace::new(&self.context.io));
         loop {
@@ -377,7 +395,8 @@ impl Shard {
         let is_cut_off = self.with_replica(id, |it, log| {
             if let Some(change) = it.replica.isr_change(self.context.io.now(), log, cluster.patience) {
                 if let Some(successor) = change.successor() {
-                    tracing::warn!(partition = %id, successor, "this broker's disk is full, broken or slow: another is to lead");
+                    tracing::warn!(partition = %id, successor, "this broker's disk is full, failing or slow; transferring partition leadership to \
+                         another replica");
                 }
                 cluster.isr_changes.borrow_mut().insert(id, change);
                 cluster.isr_bell.ring();
@@ -388,7 +407,8 @@ impl Shard {
             }
             it.replica.leads() && !it.serves()
         });
-        // Its clients are to look for the one that may have taken its place.
+        // The lease has expired and another leader may exist. Fail waiting requests so that clients refresh their
+        // metadata.
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id).filter(|_| is_cut_off == Some(true))
         {
             partition.refuse_uncommitted(ErrorCode::NotLeaderOrFollower);
@@ -396,23 +416,24 @@ impl Shard {
         }
     }
 
-    /// What leaders want to ask of the controller, once there is anything.
+    /// Waits until there are ISR changes to send to the controller, and takes all of them.
     pub(crate) async fn next_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
         let cluster = self.cluster();
         let all = || Some(cluster.isr_changes.take()).filter(|changes| !changes.is_empty());
         cluster.isr_bell.until(all).await.into_iter().collect()
     }
 
-    /// What the controller has said to that.
+    /// Handles the controller's response to an ISR change.
     pub(crate) fn on_isr_change(&self, id: PartitionId, change: &IsrChange, result: Result<(), ErrorCode>) {
         if let Err(error) = result {
-            tracing::debug!(partition = %id, error = error.name(), "a change of the ISR is refused");
+            tracing::debug!(partition = %id, error = error.name(), "the controller rejected an ISR change");
             self.with_replica(id, |it, _| it.replica.on_isr_change_refused(change));
         }
     }
 }
 
-/// An unclean leader's log is all that there is, however far it had come with another's.
+/// Makes an uncleanly elected leader's log authoritative: clamps the compaction offsets inherited from the previous
+/// leader to its end offset, and lifts any suspension for data loss.
 fn accept_loss(log: &mut Log) {
     let (CompactionBounds { holes, settled, gone, decided, clean }, end) = (log.bounds(), log.log_end_offset());
     let [holes, settled, gone, decided, clean] = [holes, settled, gone, decided, clean].map(|bound| bound.min(end));

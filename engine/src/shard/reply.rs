@@ -1,4 +1,4 @@
-//! Where the answer to a request goes.
+//! Routing of a shard's reply back to the requester.
 
 use std::rc::Weak;
 
@@ -6,22 +6,23 @@ use super::message::Reply;
 use super::purgatory::Asker;
 use crate::io::local;
 
-/// Carries answers to the cores that asked. A shard knows nothing else of them.
+/// Delivers replies to the cores that sent the requests, so that a shard need not know about cores.
 pub(crate) trait Carrier {
-    /// Takes the answer to that core's token.
+    /// Delivers `reply` to core `to`, for the request identified by `token`.
     fn carry(&self, to: usize, token: u64, reply: Reply);
 }
 
-/// Where an answer goes.
+/// The destination of a shard's reply.
 pub(crate) enum ReplyTo {
-    /// To a task of this core.
+    /// A task on this core.
     Local(local::Sender<Reply>),
-    /// To a core's token, by this core's carrier, which is gone when the broker is.
+    /// A request identified by core index and token, reached through this core's router. The router is dropped at
+    /// broker shutdown.
     Remote(Weak<dyn Carrier>, usize, u64),
 }
 
 impl ReplyTo {
-    /// Answers.
+    /// Sends the reply. It is discarded if the broker has shut down.
     pub(crate) fn send(self, reply: Reply) {
         match self {
             ReplyTo::Local(sender) => sender.send(reply),
@@ -33,7 +34,7 @@ impl ReplyTo {
         }
     }
 
-    /// The asker's core and token, if it gave one.
+    /// Returns the requester's core index and token, or `None` for a local request.
     pub(super) fn asker(&self) -> Option<Asker> {
         match self {
             ReplyTo::Local(_) => None,

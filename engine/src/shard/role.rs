@@ -1,4 +1,4 @@
-//! What this broker keeps for a partition as its leader, who judges producers, and knows who waits for what.
+//! The in-memory state of a partition leader: producer checks and waiting requests.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -8,26 +8,26 @@ use super::produce::verification::Verifications;
 use super::purgatory::{PendingProduce, Readers};
 use crate::log::producers::cache::ProducerMemory;
 
-/// What a leader keeps besides the log.
+/// A partition leader's state other than the log.
 pub(super) struct Leader {
-    /// The epoch in which it leads, or did last.
+    /// The epoch in which this replica is, or last was, the leader; −1 if it never was.
     pub epoch: i32,
-    /// Whether it does now.
+    /// True if this replica is currently the leader.
     pub leads: bool,
-    /// Produces by the end offset that must be committed, in offset order but for duplicates.
+    /// Waiting acks=all produces as (end offset to commit, request, part index), in offset order.
     pub produces: VecDeque<(i64, Rc<PendingProduce>, usize)>,
-    /// Likewise those with acks=1, for which it is enough that it is durable here.
+    /// Waiting acks=1 produces, in the same form as `produces`. They need only local durability.
     pub flushes: VecDeque<(i64, Rc<PendingProduce>, usize)>,
-    /// Readers, the end that each has seen, and whether it reads committed records alone.
+    /// Readers waiting for new records.
     pub readers: Rc<Readers>,
-    /// Transactions that producers may open.
+    /// Verification guards issued to producers that are about to open a transaction.
     pub verifications: Verifications,
-    /// Batches that were refused for now.
+    /// Batches rejected with a retriable error, whose retries must not be overtaken.
     pub refusals: Refusals,
 }
 
 impl Leader {
-    /// One that has not been told its epoch.
+    /// Creates the state of a replica that is not yet a leader.
     pub(super) fn new(memory: ProducerMemory) -> Leader {
         Leader {
             epoch: -1,

@@ -1,10 +1,14 @@
-//! The share partitions whose logs this core owns: reads, waits, locks and what is recorded of them.
+//! Runtime for the share partitions (KIP-932) whose logs this core owns.
 //!
-//! A [`SharePartition`] decides; here its records are read, its changes are sent to the share coordinator, and time
-//! passes. It is loaded from the share coordinator when it is first asked for. Invariants: whoever acknowledges is
-//! answered when the share coordinator has the change on stable storage; a share partition that was thrown away is
-//! never told of a change's end (each load has a number); whoever waits is woken by everything that may give it
-//! records, and by nothing else twice.
+//! A [`SharePartition`] is the state machine. This module reads its records, persists its changes through the share
+//! coordinator and expires its acquisition locks. The state is loaded from the share coordinator on first use.
+//!
+//! Invariants:
+//! - An acknowledgement completes only when the share coordinator has the change on stable storage.
+//! - The result of a write is never applied to a share partition that has since been unloaded; each load has its own
+//!   id.
+//! - A waiting fetch is woken by every event that may make records available, and never repeatedly for any other
+//!   reason.
 
 mod acknowledge;
 mod acquire;
@@ -27,7 +31,7 @@ use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::protocol::ErrorCode;
 use crate::sharing::partition::{Rules, SharePartition};
 
-/// How much longer than it should a lock may last.
+/// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
 const LOCKS_END_WITHIN: Duration = Duration::from_millis(100);
 
 /// The share partitions of one core.
@@ -37,26 +41,26 @@ pub(crate) struct Shares {
     router: Upcall<dyn RequestRouter>,
     entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Entry>>>,
     last_load: Cell<u64>,
-    /// When the task that ends locks will look at them, if it will.
+    /// The lock deadline that the expiry task is sleeping for, if any, in monotonic milliseconds.
     armed_ms: Cell<Option<u64>>,
-    /// Rings when it must look earlier.
+    /// Notified when a lock will expire before `armed_ms`.
     bell: Bell,
 }
 
 struct Entry {
-    /// Tells one life of it from the next.
+    /// Distinguishes this load of the share partition from earlier and later ones.
     load: u64,
     state: State,
     waiters: Rc<Readers>,
     used: Instant,
-    /// Where it has last met damage, and since when.
+    /// The offset at which a read last hit corruption, and when it first did so there.
     damage: Option<(i64, Instant)>,
 }
 
 enum State {
     Loading,
     Active(SharePartition),
-    /// It could not be loaded; the next who asks is told, and it is loaded anew.
+    /// Loading failed. The next request gets this error, after which the share partition is loaded again.
     Failed(ErrorCode),
 }
 
@@ -90,7 +94,7 @@ impl Shares {
         })?
     }
 
-    /// Throws a share partition away; who waits for it asks anew.
+    /// Unloads a share partition and wakes its waiting fetches so that they retry.
     fn forget_one(&self, id: PartitionId, group: &str) {
         let mut entries = self.entries.borrow_mut();
         let Some(groups) = entries.get_mut(&id) else { return };
@@ -102,14 +106,14 @@ impl Shares {
         }
     }
 
-    /// The partition leaves this core.
+    /// Unloads the share partitions of all groups on partition `id` and wakes their waiting fetches.
     pub(super) fn close(&self, id: PartitionId) {
         for mut entry in self.entries.borrow_mut().remove(&id).into_iter().flat_map(BTreeMap::into_values) {
             entry.wake();
         }
     }
 
-    /// A lock ends then.
+    /// Makes sure that the lock expiry task wakes up for `deadline_ms`.
     fn expect(&self, deadline_ms: Option<u64>) {
         if deadline_ms.is_some_and(|deadline| self.armed_ms.get().is_none_or(|armed| deadline < armed)) {
             self.bell.ring();
@@ -132,7 +136,7 @@ impl Shares {
     }
 }
 
-/// What a group has set, or the broker for all.
+/// A share group's effective settings: its group configs, falling back to the broker defaults.
 struct GroupRules {
     rules: Rules,
     read_committed: bool,
@@ -158,9 +162,9 @@ impl Shares {
     }
 }
 
-/// Time passes.
+/// Lock expiry and unloading of idle share partitions.
 impl Shares {
-    /// Ends locks when they are due, and throws away what nobody uses, for ever.
+    /// Task that expires acquisition locks and unloads idle share partitions. Never returns.
     pub(super) async fn keep_share_locks(self: &Rc<Self>) {
         let mut looked_around = self.context.io.now();
         loop {
@@ -175,7 +179,7 @@ impl Shares {
             let deadline_ms = self.next_deadline_ms();
             self.armed_ms.set(deadline_ms);
             let deadline = deadline_ms.map(|at| Instant(at.saturating_mul(1_000_000)));
-            // Each look costs as much as there are share partitions.
+            // Limit the wakeup rate, because each iteration scans all share partitions.
             let until = deadline.map_or(around, |deadline| deadline.min(around)).max(now + LOCKS_END_WITHIN);
             futures_lite::future::or(self.context.io.sleep_until(until), self.bell.rung_since(seen)).await;
         }
@@ -194,7 +198,7 @@ impl Shares {
             });
             if let Some(Some((load, write))) = change {
                 let this = self.clone();
-                // A failure is logged there, and changes nothing for the records.
+                // `persist` logs a failure, and the records' in-memory state stays the same.
                 self.context.io.spawn(Class::Foreground, async move {
                     let _ = this.persist(id, group, load, write).await;
                 });
@@ -206,7 +210,7 @@ impl Shares {
         let is_idle = |entry: &Entry| match &entry.state {
             State::Active(machine) => now.since(entry.used) >= SHARE_IDLE && machine.is_idle(),
             State::Loading => false,
-            // Anybody may ask for groups that there are not.
+            // Failed entries must expire too, because any client can name groups that do not exist.
             State::Failed(_) => now.since(entry.used) >= SHARE_FAILED,
         };
         for (id, group) in self.keys(|entry| is_idle(entry) && entry.waiters.is_empty()) {

@@ -1,7 +1,7 @@
-//! What a shard counts for those who watch it.
+//! Shard metrics.
 //!
-//! Counters are kept where things happen, by one call each; what is only a state is looked at now and then by
-//! [`super::Shard::publish_figures`]. None of it decides anything.
+//! Counters are updated where the event occurs. Gauges are sampled periodically by [`Shard::publish_stats`]. No
+//! behaviour depends on these values.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::stats::Unflushed;
 /// Records the latency of the produce stages and the number of acknowledged records that are not yet durable.
 pub(crate) struct ProduceStats {
     context: Rc<ShardContext>,
-    /// What is acknowledged and not durable.
+    /// Tracks appends that were acknowledged under `durability=relaxed` and are not yet durable.
     unflushed: RefCell<Unflushed<PartitionId>>,
 }
 
@@ -23,29 +23,29 @@ impl ProduceStats {
         ProduceStats { context: context.clone(), unflushed: RefCell::default() }
     }
 
-    /// A Produce that came then has its turn; gives the time.
+    /// Records how long a produce request that arrived at `arrived_at` was queued. Returns the current time.
     pub(super) fn count_wait(&self, came: Instant) -> Instant {
         let now = self.context.io.now();
         self.context.io.stats().stages.queue.record(now.since(came));
         now
     }
 
-    /// A Produce whose turn had begun then is judged and appended.
+    /// Records how long validating and appending a produce request took.
     pub(super) fn count_append(&self, begun: Instant) {
         self.context.io.stats().stages.append.record(self.context.io.now().since(begun));
     }
 
-    /// Records up to `end` are acknowledged, whatever of them is durable.
+    /// Records that offsets before `end` were acknowledged while only those before `durable_end` are durable.
     pub(super) fn count_unflushed(&self, id: PartitionId, durable_end: i64, end: i64) {
         self.unflushed.borrow_mut().acknowledged(self.context.io.stats(), id, durable_end, end);
     }
 
-    /// Records before `durable_end` are durable.
+    /// Updates the count of unflushed records: offsets before `durable_end` are now durable.
     pub(super) fn count_durable(&self, id: PartitionId, durable_end: i64) {
         self.unflushed.borrow_mut().durable(self.context.io.stats(), id, durable_end);
     }
 
-    /// The partition is gone.
+    /// Drops a removed partition from the count of unflushed records.
     pub(super) fn count_gone(&self, id: PartitionId) {
         self.unflushed.borrow_mut().forget(self.context.io.stats(), id);
     }

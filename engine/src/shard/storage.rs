@@ -29,7 +29,7 @@ use tails::Tails;
 /// The directories, open files and caches that the logs of one shard share.
 pub(crate) struct LogStore {
     pub(super) data_dirs: DataDirs,
-    /// The number of the one that the journal is in.
+    /// Index of the data directory that holds the journal.
     pub(super) journal_dir: usize,
     pub(super) opened: OpenSegments,
     pub(super) places: Places,
@@ -37,9 +37,9 @@ pub(crate) struct LogStore {
     pub(super) tails: Tails,
     pub(super) producers: ProducerMemory,
     pub(super) watched: Watched,
-    /// Rings when a log begins later than before, or is gone.
+    /// Notified when a log start offset advances or a log is removed.
     pub(super) started: Bell,
-    /// Rings when a drain has ended.
+    /// Notified when a drain (a write of journaled records to their segments) finishes.
     pub(super) drained: Bell,
 }
 

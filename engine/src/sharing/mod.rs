@@ -1,4 +1,4 @@
-//! What members of share groups hold (KIP-932): records of a partition, and what a connection's fetches are about.
+//! The partition leader's side of share groups (KIP-932): in-flight record state and share sessions.
 
 pub(crate) mod partition;
 pub mod session;

@@ -1,13 +1,19 @@
-//! A share partition at its leader (KIP-932): which records are in whose hands, and how often they were given out.
+//! The delivery state of a share partition on its leader (KIP-932): record locks and delivery counts.
 //!
-//! Records between the start offset and the next offset that nobody was given are in flight: available, acquired by
-//! a member until a deadline, acknowledged or archived. They are kept as pieces, runs of offsets in one state. What a
-//! member acquires is not recorded: after a crash it is given out again. What is acknowledged, released or taken
-//! back is a [`Write`] that has to be on stable storage before anybody is told, and before the records may change
-//! again. Invariants: pieces do not overlap; none lies below the start offset; a piece whose change is being written
-//! is neither given out nor acknowledged; nothing is given out beyond what the log has shown.
+//! Records from the start offset up to the first undelivered offset are *in flight*. Each is available, acquired by a
+//! member until a deadline, acknowledged or archived. They are stored as entries, each covering an offset range in one
+//! state.
 //!
-//! Knows no logs, no clocks and no storage: times come in as numbers.
+//! Acquisitions are not persisted, so acquired records are redelivered after a crash. An acknowledgement, release or
+//! lock expiry produces a [`StateWrite`], which must be durable before the client gets a response and before those
+//! records change state again.
+//!
+//! Invariants:
+//! - Entries do not overlap, and none lies below the start offset.
+//! - An entry with a write in progress cannot be acquired or acknowledged.
+//! - No offset beyond those read from the log is acquired.
+//!
+//! This module does no I/O and reads no clock: the caller passes in the time.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,22 +22,22 @@ use crate::limits::{SHARE_PIECES, SHARE_SINGLES_AT_ONCE};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 
-/// What may be done to a record, with the code in the recorded state.
+/// The delivery state of a record. The discriminants are the persisted codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
 pub(crate) enum RecordState {
-    /// It may be given out.
+    /// The record can be acquired.
     Available = 0,
-    /// A member has it.
+    /// The record is locked by a member.
     Acquired = 1,
-    /// It is done with.
+    /// The record was processed successfully.
     Acknowledged = 2,
-    /// It is given up.
+    /// The record will not be delivered again.
     Archived = 4,
 }
 
 impl RecordState {
-    /// A state of a later version counts as given up.
+    /// Decodes a persisted state. Unknown codes map to `Archived`.
     fn from_code(code: i8) -> RecordState {
         match code {
             0 => RecordState::Available,
@@ -45,7 +51,7 @@ impl RecordState {
         matches!(self, RecordState::Acknowledged | RecordState::Archived)
     }
 
-    /// What an acknowledgement of that type makes of a record: 0 gap, 1 accept, 2 release, 3 reject.
+    /// Returns the state that an acknowledgement type leads to: 0 gap, 1 accept, 2 release, 3 reject.
     fn of_acknowledgement(kind: i8) -> Option<RecordState> {
         match kind {
             1 => Some(RecordState::Acknowledged),
@@ -56,23 +62,23 @@ impl RecordState {
     }
 }
 
-/// What share partitions are configured by.
+/// The delivery limits and lock duration of a share partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rules {
-    /// How often a record is given out at most (`group.share.delivery.count.limit`).
+    /// Maximum number of delivery attempts per record (`group.share.delivery.count.limit`).
     pub max_deliveries: i16,
-    /// Records in flight above which no new ones are given out (`group.share.partition.max.record.locks`).
+    /// The number of in-flight records at which no new ones are acquired (`group.share.partition.max.record.locks`).
     pub max_in_flight: i64,
-    /// How long a member has a record, in milliseconds (`share.record.lock.duration.ms`).
+    /// How long an acquired record stays locked, in milliseconds (`share.record.lock.duration.ms`).
     pub lock_ms: u64,
 }
 
-/// The offsets of a batch of the log, both ends included.
+/// An inclusive range of log offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// Its first offset.
+    /// The first offset of the range.
     pub first: i64,
-    /// Its last offset.
+    /// The last offset of the range, inclusive.
     pub last: i64,
 }
 
@@ -82,55 +88,56 @@ impl Span {
     }
 }
 
-/// What was read from the log for a member.
+/// The batches read from the log for one ShareFetch, and the request's limits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fetched<'a> {
-    /// The offset that was read from.
+    /// The offset at which the read started.
     pub offset: i64,
-    /// The batches that were found, in order.
+    /// The offset ranges of the batches read, in order.
     pub batches: &'a [Span],
-    /// Those of them that no member gets: markers, and what aborted transactions wrote if only committed records are given out.
+    /// The batches that must not be delivered: transaction markers and, with read_committed, aborted batches.
     pub hidden: &'a [Span],
-    /// The most records that the member takes; a batch of the log is not cut for it.
+    /// The maximum number of records to acquire. A soft limit, because log batches are not split to meet it.
     pub max_records: i64,
-    /// How many records a run of acquired records should have at most.
+    /// The preferred maximum number of records per acquired range.
     pub batch_size: i64,
-    /// The connection that the member asks by.
+    /// The id of the connection that the request arrived on.
     pub connection: u64,
 }
 
-/// Records that a member has now.
+/// A range of records acquired by a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Acquired {
-    /// Which.
+    /// The offsets of the acquired records.
     pub span: Span,
-    /// How often they have been given out, this time included.
+    /// The delivery count, including this delivery.
     pub deliveries: i16,
 }
 
-/// One run of acknowledgements.
+/// A member's acknowledgement of a range of records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// Which records.
+    /// The offsets being acknowledged.
     pub span: Span,
-    /// One type for all of them, or one for each.
+    /// The acknowledgement types: one for the whole range, or one per offset.
     pub kinds: Vec<i8>,
 }
 
-/// A change to be written to stable storage; then [`SharePartition::written`] or [`SharePartition::failed`].
+/// A state change to persist. Report the result with [`SharePartition::on_write_succeeded`] or
+/// [`SharePartition::on_write_failed`].
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Write {
-    /// Its number.
+    /// The sequence number that identifies this write.
     pub number: u64,
-    /// The epoch of the state that it changes.
+    /// The state epoch of the share partition.
     pub state_epoch: i32,
-    /// The start offset.
+    /// The share partition's start offset before this change.
     pub start_offset: i64,
-    /// The records that have changed.
+    /// The offset ranges whose state changed.
     pub batches: Vec<write_share_group_state::StateBatch>,
 }
 
-/// Why acknowledgements are refused: Kafka's error and sentence. Nothing has changed then.
+/// The Kafka error code and message for rejected acknowledgements. A rejection changes no state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Refusal(pub ErrorCode, pub &'static str);
 
@@ -146,16 +153,16 @@ const NOT_ACQUIRED: Refusal =
     Refusal(ErrorCode::InvalidRecordState, "The batch cannot be acknowledged. The batch is not in the acquired state.");
 const NOT_OWNER: Refusal = Refusal(ErrorCode::InvalidRecordState, "Member is not the owner of batch record");
 const TOO_MANY_PIECES: Refusal =
-    Refusal(ErrorCode::InvalidRequest, "Too many records of the share partition have fates of their own.");
+    Refusal(ErrorCode::InvalidRequest, "The share partition would exceed the maximum number of in-flight offset ranges.");
 const BAD_KIND: Refusal = Refusal(ErrorCode::InvalidRequest, "Invalid acknowledge type.");
 
-/// What records of a piece are, but for a change that is being written.
+/// The delivery state, delivery count and lock shared by all records of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Status {
     state: RecordState,
     deliveries: i16,
     owner: Option<Rc<str>>,
-    /// By which the owner got them.
+    /// The connection through which the owner acquired the records.
     connection: u64,
     deadline_ms: Option<u64>,
 }
@@ -164,9 +171,9 @@ struct Status {
 struct Piece {
     last: i64,
     status: Status,
-    /// Whether its records are given out one by one: part of what was acquired together has gone another way.
+    /// Whether the records are acquired one offset at a time. Set once the originally acquired range has been split.
     single: bool,
-    /// The change that is being written, and what to go back to if it cannot be.
+    /// The number of the write in progress, and the status to restore if that write fails.
     change: Option<(u64, Option<Status>)>,
 }
 
@@ -176,12 +183,12 @@ impl Piece {
     }
 }
 
-/// How a change counts deliveries.
+/// Whether a state change counts the current delivery attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Count {
-    /// The delivery stands; after the last one the record is given up.
+    /// The attempt counts. A record that reaches the delivery limit is archived.
     Stands,
-    /// The member had no chance to do anything with it.
+    /// The attempt does not count, because the member could not process the record.
     TakenBack,
 }
 
@@ -190,20 +197,21 @@ enum Count {
 pub(crate) struct SharePartition {
     state_epoch: i32,
     start: i64,
-    /// One past the last offset that was ever given out.
+    /// One past the highest offset ever acquired.
     next: i64,
     pieces: BTreeMap<i64, Piece>,
-    /// What was given out before a restart and of which nothing is recorded, by first offset: first to last.
+    /// Ranges acquired before a restart that have no persisted state, as first offset to last offset.
     gaps: BTreeMap<i64, i64>,
     last_change: u64,
-    /// No deadline is earlier.
+    /// A time at or before the earliest lock deadline.
     earliest_ms: Option<u64>,
-    /// Whether the group's start is recorded: if not, it is where a new group begins, and known here alone.
+    /// Whether the start offset is persisted. A new group's start offset initially exists only in memory.
     is_recorded: bool,
 }
 
 impl SharePartition {
-    /// The state as it is recorded. `start` is a known offset, which may not be recorded yet.
+    /// Builds the share partition from its persisted state. `start` must be an actual offset; `is_persisted` says
+    /// whether it has been stored yet.
     pub(crate) fn load(
         state_epoch: i32,
         start: i64,
@@ -235,33 +243,34 @@ impl SharePartition {
         loaded
     }
 
-    /// The offset to read from for the next member.
+    /// Returns the offset from which the next fetch should read.
     pub(crate) fn next_fetch_offset(&self) -> i64 {
         let available = self.pieces.iter().find(|(_, piece)| piece.is_available()).map(|(first, _)| *first);
         let gap = self.gaps.keys().next().copied();
         available.into_iter().chain(gap).min().unwrap_or(self.next)
     }
 
-    /// Whether anything may be given out, if the log has it.
+    /// Returns true if records await redelivery, or the in-flight limit allows acquiring new ones.
     pub(crate) fn can_acquire(&self, rules: &Rules) -> bool {
         self.next_fetch_offset() != self.next || self.pieces.is_empty() || self.next - self.start < rules.max_in_flight
     }
 
-    /// Whether it can be forgotten: nothing is acquired or being written, and all that is known can be loaded again.
+    /// Returns true if the share partition can be unloaded: its state is persisted, and it has no locks or writes in
+    /// progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.is_recorded
             && self.pieces.values().all(|piece| piece.status.state != RecordState::Acquired && piece.change.is_none())
     }
 
-    /// When [`SharePartition::expire`] has something to do at the earliest.
+    /// Returns the earliest time at which [`SharePartition::expire`] may find an expired lock.
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         self.earliest_ms
     }
 }
 
-/// Giving out.
+/// Acquiring records.
 impl SharePartition {
-    /// Gives a member what is available of what was read.
+    /// Locks the available records in `fetched` for `member` and returns their ranges.
     pub(crate) fn acquire(&mut self, now_ms: u64, member: &str, rules: &Rules, fetched: &Fetched<'_>) -> Vec<Acquired> {
         let (Some(first), Some(last)) = (fetched.batches.first(), fetched.batches.last()) else { return Vec::new() };
         if fetched.max_records <= 0 {
@@ -316,7 +325,7 @@ impl SharePartition {
         without(acquired, fetched.hidden)
     }
 
-    /// What of a range may be given out, in order.
+    /// Returns the parts of `range` that can be acquired, in offset order.
     fn targets(&self, range: Span) -> Vec<Target> {
         let pieces = self.overlapping(range).into_iter().filter(|first| self.pieces[first].is_available());
         let gaps = self.gaps.iter().map(|(first, last)| Span { first: *first, last: *last });
@@ -346,7 +355,7 @@ impl SharePartition {
             span.last = span.last.min(span.first + budget.max(SHARE_SINGLES_AT_ONCE) - 1);
         }
         self.cut_out(span);
-        let piece = self.pieces.get_mut(&span.first).expect("the piece was just cut out");
+        let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
         let deliveries = piece.status.deliveries.saturating_add(1);
         piece.status = Status { deliveries, ..lock.clone() };
         match piece.single {
@@ -357,8 +366,8 @@ impl SharePartition {
         span.len()
     }
 
-    /// Gives out what was never given out, up to the end of the batch that holds the last record of the `budget`;
-    /// gives the last offset.
+    /// Acquires up to `budget` records that have no entry yet, rounded up to the end of a log batch. Returns the last
+    /// offset acquired.
     fn acquire_new(
         &mut self,
         span: Span,
@@ -388,11 +397,11 @@ impl SharePartition {
 
     fn put_acquired(&mut self, span: Span, lock: &Status, acquired: &mut Vec<Acquired>) {
         let piece = Piece { last: span.last, status: lock.clone(), single: false, change: None };
-        assert!(self.pieces.insert(span.first, piece).is_none(), "a record is in one member's hands");
+        assert!(self.pieces.insert(span.first, piece).is_none(), "newly acquired offsets have no existing entry");
         acquired.push(Acquired { span, deliveries: lock.deliveries });
     }
 
-    /// The log has nothing in `[from, to)` any more.
+    /// Archives the available records in `[from, to)`, which no longer exist in the log.
     fn pass_over(&mut self, from: i64, to: i64) {
         if from >= to {
             return;
@@ -403,7 +412,7 @@ impl SharePartition {
             if piece.is_available() {
                 let span = Span { first: first.max(from), last: piece.last.min(range.last) };
                 self.cut_out(span);
-                let piece = self.pieces.get_mut(&span.first).expect("the piece was just cut out");
+                let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
                 piece.status.state = RecordState::Archived;
             }
         }
@@ -421,7 +430,7 @@ impl SharePartition {
         self.advance();
     }
 
-    /// Nobody can read what lies in `[from, to)`: it is given to nobody, as if the log did not have it.
+    /// Skips the unreadable offsets `[from, to)` as if they had been removed from the log.
     pub(crate) fn skip(&mut self, from: i64, to: i64) {
         self.pass_over(from, to);
         if (from..to).contains(&self.next) {
@@ -447,7 +456,7 @@ impl SharePartition {
         }
     }
 
-    /// Records that were just acquired turn out to be for no member.
+    /// Archives just-acquired records that must not be delivered, such as markers and aborted records.
     fn archive_acquired(&mut self, range: Span) {
         for first in self.overlapping(range) {
             let piece = &self.pieces[&first];
@@ -456,7 +465,7 @@ impl SharePartition {
             }
             let span = Span { first: first.max(range.first), last: piece.last.min(range.last) };
             self.cut_out(span);
-            let status = &mut self.pieces.get_mut(&span.first).expect("the piece was just cut out").status;
+            let status = &mut self.pieces.get_mut(&span.first).expect("the entry exists after splitting").status;
             *status = Status { state: RecordState::Archived, owner: None, deadline_ms: None, ..status.clone() };
         }
     }
@@ -477,7 +486,7 @@ impl Target {
     }
 }
 
-/// Leaves out the records of some spans, which are in order.
+/// Removes the sorted ranges `left_out` from the acquired ranges.
 fn without(acquired: Vec<Acquired>, left_out: &[Span]) -> Vec<Acquired> {
     if left_out.is_empty() {
         return acquired;
@@ -499,12 +508,12 @@ fn without(acquired: Vec<Acquired>, left_out: &[Span]) -> Vec<Acquired> {
     kept
 }
 
-/// Taking back.
+/// Acknowledging and releasing records.
 impl SharePartition {
-    /// A member says what it did with what it has: all of it, or nothing. `None` if there is nothing to write.
+    /// Applies a member's acknowledgements atomically. Returns the change to persist, or `None` if there is none.
     ///
     /// # Errors
-    /// If some of it is not the member's, or not acquired at all.
+    /// Fails if an acknowledgement is invalid or covers a record that this member has not acquired.
     pub(crate) fn acknowledge(
         &mut self,
         member: &str,
@@ -529,7 +538,7 @@ impl SharePartition {
         }
         changes.sort_by_key(|(span, _)| span.first);
         if changes.windows(2).any(|pair| pair[1].0.first <= pair[0].0.last) {
-            // The second would find what the first has changed.
+            // The ranges overlap, so the second would find records that are no longer acquired.
             return Err(NOT_ACQUIRED);
         }
         if self.pieces.len() + 2 * changes.len() > SHARE_PIECES {
@@ -545,8 +554,8 @@ impl SharePartition {
         Ok(finish(write))
     }
 
-    /// A member is gone: what it has is available again, as if it had never had it. If only a `connection` of it is gone, what
-    /// it got by that: it may be back by another.
+    /// Releases a departed member's records without counting the delivery. With `connection`, releases only records
+    /// acquired through that connection, because the member may have reconnected.
     pub(crate) fn release(&mut self, member: &str, connection: Option<u64>, rules: &Rules) -> Option<Write> {
         let mut write = self.begin();
         let is_own = |piece: &Piece| {
@@ -562,7 +571,7 @@ impl SharePartition {
         finish(write)
     }
 
-    /// What members have had for too long is available again, or given up after the last delivery.
+    /// Releases records whose lock has expired, or archives them if they reached the delivery limit.
     pub(crate) fn expire(&mut self, now_ms: u64, rules: &Rules) -> Option<Write> {
         if self.earliest_ms.is_none_or(|earliest| earliest > now_ms) {
             return None;
@@ -575,14 +584,14 @@ impl SharePartition {
         };
         let late: Vec<Span> = self.spans(is_late);
         for span in late {
-            // There is nobody to take it back for if it cannot be written.
+            // An expired lock is not restored if the write fails.
             self.change(span, RecordState::Available, Count::Stands, rules, false, &mut write);
         }
         self.find_earliest();
         finish(write)
     }
 
-    /// A change is on stable storage.
+    /// Completes write `number`, which is now durable, and advances the start offset.
     pub(crate) fn written(&mut self, number: u64) {
         self.is_recorded = true;
         for piece in self.pieces.values_mut() {
@@ -593,7 +602,7 @@ impl SharePartition {
         self.advance();
     }
 
-    /// A change could not be written: what can go back does.
+    /// Rolls back the failed write `number`. Lock expiries stay in effect.
     pub(crate) fn failed(&mut self, number: u64) {
         for piece in self.pieces.values_mut() {
             if piece.change.as_ref().is_some_and(|(change, _)| *change == number)
@@ -606,13 +615,13 @@ impl SharePartition {
         self.advance();
     }
 
-    /// The log begins later: what lies before is of no interest any more.
+    /// Drops all state below the log's new start offset.
     pub(crate) fn log_start_moved(&mut self, start: i64) {
         if start <= self.start {
             return;
         }
         for first in self.overlapping(Span { first: self.start, last: start - 1 }) {
-            let mut piece = self.pieces.remove(&first).expect("it was just found");
+            let mut piece = self.pieces.remove(&first).expect("the overlapping entry exists");
             if piece.last >= start {
                 piece.single = true;
                 self.pieces.insert(start, piece);
@@ -633,7 +642,8 @@ impl SharePartition {
         Write {
             number: self.last_change,
             state_epoch: self.state_epoch,
-            // Not what it will be: Kafka's, too, is a write behind, and its tools show it so.
+            // The start offset before this change. Kafka's persisted value also lags by one write, which its tools
+            // show.
             start_offset: self.start,
             batches: Vec::new(),
         }
@@ -649,7 +659,7 @@ impl SharePartition {
         write: &mut Write,
     ) {
         self.cut_out(span);
-        let piece = self.pieces.get_mut(&span.first).expect("the piece was just cut out");
+        let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
         let before = piece.status.clone();
         let is_spent = before.deliveries >= rules.max_deliveries && count == Count::Stands;
         let state = if state == RecordState::Available && is_spent { RecordState::Archived } else { state };
@@ -664,7 +674,7 @@ impl SharePartition {
         });
     }
 
-    /// Kafka's three ways of saying that what is acknowledged was never given out.
+    /// Checks that `span` is in flight, distinguishing the same three errors as Kafka.
     fn check_in_flight(&self, span: Span) -> Result<(), Refusal> {
         let has_moved = span.first < self.start && span.last >= self.start;
         let from = if has_moved { self.start } else { span.first };
@@ -692,7 +702,7 @@ impl SharePartition {
     }
 }
 
-/// The runs of one type in an acknowledgement.
+/// Splits an acknowledgement into ranges with the same target state.
 fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, Refusal> {
     let Acknowledgement { span, kinds } = acknowledgement;
     let states: Option<Vec<RecordState>> = kinds.iter().map(|kind| RecordState::of_acknowledgement(*kind)).collect();
@@ -714,9 +724,9 @@ fn finish(write: Write) -> Option<Write> {
     (!write.batches.is_empty()).then_some(write)
 }
 
-/// Pieces.
+/// Maintenance of the in-flight entries.
 impl SharePartition {
-    /// The first offsets of the pieces that have records in the range.
+    /// Returns the first offsets of the entries that overlap `range`.
     fn overlapping(&self, range: Span) -> Vec<i64> {
         let floor = self.pieces.range(..=range.first).next_back().filter(|(_, piece)| piece.last >= range.first);
         let from = floor.map_or(range.first, |(first, _)| *first);
@@ -728,11 +738,11 @@ impl SharePartition {
         found.map(|(first, piece)| Span { first: *first, last: piece.last }).collect()
     }
 
-    /// Makes a span, which lies in one piece, a piece by itself.
+    /// Splits the entry that contains `span`, so that `span` becomes an entry of its own.
     fn cut_out(&mut self, span: Span) {
-        let (first, whole) = self.pieces.range(..=span.first).next_back().expect("the span lies in a piece");
+        let (first, whole) = self.pieces.range(..=span.first).next_back().expect("an entry contains the span");
         let (first, whole) = (*first, whole.clone());
-        assert!(span.first <= span.last && span.last <= whole.last, "the span lies in one piece");
+        assert!(span.first <= span.last && span.last <= whole.last, "the span lies within one entry");
         if (first, whole.last) == (span.first, span.last) {
             return;
         }
@@ -746,7 +756,7 @@ impl SharePartition {
         }
     }
 
-    /// Moves the start over what is done with.
+    /// Advances the start offset past acknowledged and archived records.
     fn advance(&mut self) {
         while let Some((first, piece)) = self.pieces.first_key_value() {
             let (first, last) = (*first, piece.last);
@@ -758,7 +768,7 @@ impl SharePartition {
             let next = self.pieces.keys().next().copied().unwrap_or(self.next);
             let gap = self.gaps.keys().next().copied();
             let start = gap.map_or(next, |gap| gap.min(next)).max(last + 1);
-            assert!(start >= self.start, "what is done with does not come back");
+            assert!(start >= self.start, "the start offset never decreases");
             self.start = start;
         }
     }

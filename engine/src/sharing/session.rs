@@ -1,11 +1,12 @@
-//! Share sessions (KIP-932): which share partitions a member fetches over a connection.
+//! Share sessions (KIP-932), which track the share partitions that a member fetches over a connection.
 //!
-//! A member's first ShareFetch names its partitions, later ones only what changes. Each request carries the epoch
-//! that the one before made due, so that a lost or repeated one is found out. Invariant: a session lives no longer
-//! than the connection that began it; whoever ends it is told what partitions it had, so that what the member has
-//! acquired of them can be taken back.
+//! A member's first ShareFetch lists its partitions, and later ones list only changes. Each request must carry the next
+//! session epoch, which detects lost and duplicate requests.
 //!
-//! Knows no partitions' contents and no connections but their numbers.
+//! Invariant: a session never outlives the connection that created it. Closing a session returns its partitions, so
+//! that the caller can release the member's acquired records.
+//!
+//! This module does not access partition data, and knows connections only by id.
 
 use std::collections::BTreeMap;
 
@@ -13,68 +14,69 @@ use crate::accounts::{Accounts, Class, Reservation};
 use crate::limits::SHARE_SESSION_PARTITION_BYTES;
 use crate::protocol::{ErrorCode, Uuid};
 
-/// The epoch of a request that begins a session, and of one that ends it.
+/// The epoch of a request that opens a share session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
-/// See [`INITIAL_EPOCH`].
+/// The epoch of a request that closes a share session; compare [`INITIAL_EPOCH`].
 pub const FINAL_EPOCH: i32 = -1;
 
-/// A topic's id and one of its partitions.
+/// A topic id and partition index.
 pub type Key = (Uuid, i32);
 
-/// Whose a session is.
+/// Identifies a share session by its group and member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionKey {
-    /// The group.
+    /// The group id.
     pub group: String,
-    /// The member.
+    /// The member id.
     pub member: String,
 }
 
-/// A ShareFetch's part that concerns the session.
+/// The session-related fields of a ShareFetch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opening {
-    /// Whose it is.
+    /// The group and member that own the session.
     pub key: SessionKey,
-    /// Its epoch.
+    /// The session epoch of the request.
     pub epoch: i32,
-    /// Partitions that are fetched from now on.
+    /// The partitions to add to the session.
     pub wanted: Vec<Key>,
-    /// Partitions that are not fetched any more.
+    /// The partitions to remove from the session.
     pub forgotten: Vec<Key>,
-    /// Whether it acknowledges anything.
+    /// Whether the request carries acknowledgements.
     pub acknowledges: bool,
-    /// The connection that it came on.
+    /// The id of the connection that the request arrived on.
     pub connection: u64,
 }
 
-/// What a ShareFetch stands for.
+/// The action that a ShareFetch requires, according to its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Begun {
-    /// The end of the session, which is to be [closed](ShareSessions::close) when all is acknowledged.
+    /// Process the acknowledgements, then [close](ShareSessions::close) the session.
     Final,
-    /// A fetch from these partitions, in the order in which they are served.
+    /// Fetch from these partitions, in this order.
     Fetch(Vec<Key>),
 }
 
 struct Session {
-    /// Memory for its partitions and names.
+    /// The memory reserved for the session's partitions and ids.
     held: Reservation,
-    /// Bytes of its names.
+    /// The bytes charged for the group id and member id.
     names: usize,
     connection: u64,
-    /// By which the member came before, with the partitions that it asked for then: their end may not have been seen yet.
+    /// The connections and partitions of the member's replaced sessions. Their records are released when those
+    /// connections close.
     before: Vec<(u64, Vec<Key>)>,
-    /// The epoch of the next request.
+    /// The epoch expected in the next request.
     epoch: i32,
-    /// Partitions by their turn.
+    /// The partitions by serving position, lowest first.
     turns: BTreeMap<u64, Key>,
-    /// Each one's turn, and whether the next answer must name it.
+    /// Each partition's serving position, and whether the next response must include the partition.
     places: BTreeMap<Key, (u64, bool)>,
     next_turn: u64,
 }
 
 impl Session {
-    /// Puts a partition last.
+    /// Adds or moves a partition to the end of the serving order.
     fn push(&mut self, key: Key, must_name: bool) {
         self.remove(key);
         self.turns.insert(self.next_turn, key);
@@ -82,7 +84,7 @@ impl Session {
         self.next_turn += 1;
     }
 
-    /// Whether there is memory for the partitions that it has now.
+    /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
     fn has_memory(&mut self, accounts: &Accounts) -> bool {
         let before: usize = self.before.iter().map(|(_, partitions)| partitions.len()).sum();
         let bytes = self.names + (self.places.len() + before) * SHARE_SESSION_PARTITION_BYTES;
@@ -105,43 +107,44 @@ impl Session {
     }
 }
 
-/// Of so many connections that a member came by before the end is waited for.
+/// Maximum number of a member's previous connections that a session tracks until they close.
 const CONNECTIONS_KEPT: usize = 4;
 
-/// The sessions of a core's connections, bounded in number and in memory.
+/// One core's cache of share sessions, limited in count and memory.
 pub struct ShareSessions {
     slots: usize,
     accounts: Accounts,
     sessions: BTreeMap<SessionKey, Session>,
 }
 
-/// What an answer says of a partition.
+/// A summary of one partition's ShareFetch result, used to decide whether the response includes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shown {
-    /// The partition.
+    /// The topic id and partition index.
     pub key: Key,
-    /// Whether it gives records.
+    /// Whether the result contains records.
     pub has_records: bool,
-    /// Whether it gives an error.
+    /// Whether the result is an error.
     pub is_error: bool,
 }
 
 impl ShareSessions {
-    /// Room for `slots` sessions (`group.share.max.share.sessions`), as far as the core has memory for them.
+    /// Creates a cache of up to `slots` sessions (`group.share.max.share.sessions`), also limited by the core's memory
+    /// budget.
     pub fn new(slots: usize, accounts: Accounts) -> ShareSessions {
         ShareSessions { slots, accounts, sessions: BTreeMap::new() }
     }
 
-    /// What that session holds; 0 if there is none.
+    /// Returns the bytes reserved by a session, or 0 if it does not exist.
     pub fn bytes_of(&self, key: &SessionKey) -> usize {
         self.sessions.get(key).map_or(0, |session| session.held.bytes())
     }
 
-    /// Begins, goes on with or ends a session.
+    /// Opens, continues or starts to close a session, depending on the epoch of a ShareFetch.
     ///
     /// # Errors
-    /// SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH, SHARE_SESSION_LIMIT_REACHED, or INVALID_REQUEST if it
-    /// acknowledges what it cannot have.
+    /// SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH or SHARE_SESSION_LIMIT_REACHED. INVALID_REQUEST if the
+    /// request that opens a session carries acknowledgements.
     pub fn begin(&mut self, opening: Opening) -> Result<Begun, ErrorCode> {
         match opening.epoch {
             FINAL_EPOCH if self.sessions.contains_key(&opening.key) => Ok(Begun::Final),
@@ -181,7 +184,7 @@ impl ShareSessions {
             }
         }
         if !session.has_memory(&self.accounts) {
-            // What it had before is free again when the locks end.
+            // Stop tracking the previous connections. Their records are released when the locks expire.
             session.before.clear();
             if !session.has_memory(&self.accounts) {
                 return Err(ErrorCode::ShareSessionLimitReached);
@@ -201,7 +204,7 @@ impl ShareSessions {
             }
             session.push(key, true);
             if !session.has_memory(&accounts) {
-                // What the member has of the others stays its own. It is not served this one, and may name it again.
+                // Keep the session and its locks, but do not add this partition. The member may request it again.
                 session.remove(key);
                 break;
             }
@@ -209,7 +212,7 @@ impl ShareSessions {
         opening.forgotten.into_iter().for_each(|key| session.remove(key));
         let mut wanted = session.partitions();
         if !wanted.is_empty() {
-            // Another partition is the first each time.
+            // Rotate, so that each request starts with a different partition.
             let turn = usize::try_from(opening.epoch).unwrap_or(0) % wanted.len();
             wanted.rotate_left(turn);
         }
@@ -225,8 +228,8 @@ impl ShareSessions {
         Ok(session)
     }
 
-    /// Goes on with a session for a ShareAcknowledge. One of the last epoch leaves it open, to be
-    /// [closed](ShareSessions::close) when all is acknowledged.
+    /// Validates and advances the session epoch for a ShareAcknowledge. With the final epoch, the caller must
+    /// [close](ShareSessions::close) the session after processing the acknowledgements.
     ///
     /// # Errors
     /// SHARE_SESSION_NOT_FOUND or INVALID_SHARE_SESSION_EPOCH.
@@ -239,7 +242,8 @@ impl ShareSessions {
         }
     }
 
-    /// For each partition of an answer to a fetch of that epoch, whether it is in the answer.
+    /// Updates the session with the results of a fetch at `epoch`. Returns, per result, whether the response includes
+    /// it.
     pub fn told(&mut self, key: &SessionKey, epoch: i32, shown: &[Shown]) -> Vec<bool> {
         let session = match self.sessions.get_mut(key) {
             Some(session) if epoch != INITIAL_EPOCH => session,
@@ -260,13 +264,13 @@ impl ShareSessions {
         included
     }
 
-    /// Ends a session; gives the partitions that it had.
+    /// Closes a session and returns its partitions.
     pub fn close(&mut self, key: &SessionKey) -> Option<Vec<Key>> {
         self.sessions.remove(key).map(|session| session.partitions())
     }
 
-    /// Ends the sessions of a connection. Gives whose records are to be free again, by which connection they got them, and of which
-    /// partitions: of a member that is back by another connection only what it got by this one.
+    /// Closes the sessions of a connection. Returns the (member, connection, partitions) whose acquired records must be
+    /// released. A member that has reconnected loses only the records acquired on the closed connection.
     pub fn disconnected(&mut self, connection: u64) -> Vec<(SessionKey, u64, Vec<Key>)> {
         let mut ended = Vec::new();
         self.sessions.retain(|key, session| {
@@ -282,7 +286,7 @@ impl ShareSessions {
     }
 }
 
-/// The epoch of the request after one of that epoch; never that of a session's begin or end.
+/// Returns the epoch that follows `epoch`. Wraps to 1, skipping the initial and final epochs.
 fn next_epoch(epoch: i32) -> i32 {
     if epoch == i32::MAX { 1 } else { epoch + 1 }
 }
@@ -338,26 +342,26 @@ mod tests {
     #[test]
     fn sessions_are_bounded_and_end_with_their_connection() {
         let mut sessions = ShareSessions::new(1, Accounts::new(LEAST_MEMORY_PER_CORE));
-        sessions.begin(opening(0, &[0], &[])).expect("there is room");
+        sessions.begin(opening(0, &[0], &[])).expect("a session slot is free");
         let other = SessionKey { group: "g".to_owned(), member: "n".to_owned() };
         let full = sessions.begin(Opening { key: other.clone(), ..opening(0, &[0], &[]) });
         assert_eq!(full, Err(ErrorCode::ShareSessionLimitReached));
-        sessions.begin(opening(0, &[1], &[])).expect("it takes the place of its own");
+        sessions.begin(opening(0, &[1], &[])).expect("a member can replace its own session");
         assert_eq!(sessions.disconnected(2), []);
         let both = [(key(), 1, vec![partition(0)]), (key(), 1, vec![partition(1)])];
         assert_eq!(sessions.disconnected(1), both);
-        sessions.begin(Opening { key: other, ..opening(0, &[0], &[]) }).expect("there is room again");
+        sessions.begin(Opening { key: other, ..opening(0, &[0], &[]) }).expect("disconnecting freed the slot");
     }
 
     #[test]
     fn later_answers_name_only_what_is_new() {
         let mut sessions = ShareSessions::new(1, Accounts::new(LEAST_MEMORY_PER_CORE));
-        sessions.begin(opening(0, &[0, 1], &[])).expect("a session");
+        sessions.begin(opening(0, &[0, 1], &[])).expect("the session opens");
         assert_eq!(sessions.told(&key(), 0, &[shown(0, false, false)]), [true]);
-        sessions.begin(opening(1, &[2], &[])).expect("it goes on");
+        sessions.begin(opening(1, &[2], &[])).expect("the session continues");
         let parts = [shown(0, false, false), shown(1, false, true), shown(2, false, false)];
         assert_eq!(sessions.told(&key(), 1, &parts), [false, true, true]);
-        // What was an error is named once more when it is none.
+        // A partition is included once more after its error clears.
         let parts = [shown(0, true, false), shown(1, false, false), shown(2, false, false)];
         assert_eq!(sessions.told(&key(), 2, &parts), [true, true, false]);
         assert_eq!(sessions.close(&key()), Some(vec![partition(1), partition(2), partition(0)]));
@@ -370,8 +374,8 @@ mod tests {
         let most = (accounts.limit(Class::ShareSessions) / SHARE_SESSION_PARTITION_BYTES) as i32;
         let all: Vec<i32> = (0..=most).collect();
         assert_eq!(sessions.begin(opening(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
-        sessions.begin(opening(0, &all[..10], &[])).expect("there is room");
-        let Ok(Begun::Fetch(served)) = sessions.begin(opening(1, &all, &[])) else { panic!("it goes on") };
+        sessions.begin(opening(0, &all[..10], &[])).expect("a small session fits in memory");
+        let Ok(Begun::Fetch(served)) = sessions.begin(opening(1, &all, &[])) else { panic!("expected the session to continue") };
         assert!(served.len() > 10 && served.len() <= most as usize);
         assert!(accounts.used(Class::ShareSessions) <= accounts.limit(Class::ShareSessions));
         sessions.disconnected(1);

@@ -1,4 +1,4 @@
-//! Three listed nodes found a cluster, while they crash, get other disks, and hear hellos of any age.
+//! Tests quorum bootstrap among three nodes under crashes, disk replacements and arbitrarily delayed hellos.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::{failing, seeds, through_a_frame};
 const ALL: [i32; 3] = [0, 1, 2];
 
 struct Node {
-    /// What its disk holds.
+    /// The identity stored on the node's disk.
     identity: Identity,
     stored: Option<Founding>,
     process: Founder,
@@ -21,7 +21,7 @@ struct Node {
 struct Nodes {
     chance: Chance,
     nodes: Vec<Node>,
-    /// Every hello that was ever sent, and to whom.
+    /// Every hello sent so far, with its recipient.
     sent: Vec<(i32, Hello)>,
 }
 
@@ -51,7 +51,7 @@ impl Nodes {
         &self.nodes[id as usize].process
     }
 
-    /// Gives its number among all.
+    /// Sends a hello without delivering it. Returns its index in `sent`.
     fn send(&mut self, from: i32, to: i32) -> usize {
         self.sent.push((to, through_a_frame(&Sender::default(), &self.process(from).hello(to)).1));
         self.sent.len() - 1
@@ -61,17 +61,17 @@ impl Nodes {
         let (to, hello) = self.sent[number].clone();
         let node = &mut self.nodes[to as usize];
         let Some(founding) = node.process.on_hello(hello, &mut || self.chance.below(u64::MAX)).cloned() else { return };
-        assert_eq!(node.stored.replace(founding.clone()), None, "a directory never holds a second founding");
-        assert_eq!(founding.voters[&to], node.identity.directory_id, "it holds one that names it");
+        assert_eq!(node.stored.replace(founding.clone()), None, "a directory must store at most one bootstrap record");
+        assert_eq!(founding.voters[&to], node.identity.directory_id, "a stored bootstrap record must name its own directory");
         for other in
             self.nodes.iter().filter(|other| founding.voters.values().any(|id| *id == other.identity.directory_id))
         {
-            assert!(other.identity.list.iter().eq(founding.voters.keys()), "it names no directory of another list");
+            assert!(other.identity.list.iter().eq(founding.voters.keys()), "all voters in a bootstrap record must have the same controller list");
         }
         let held = self.nodes.iter().flat_map(|node| &node.stored).filter(|held| held.voters.len() == ALL.len());
         assert!(
             held.map(|held| held.cluster_id).collect::<BTreeSet<_>>().len() <= 1,
-            "two foundings are held at one time"
+            "two different bootstrap records are stored at the same time"
         );
     }
 
@@ -86,17 +86,17 @@ impl Nodes {
         }
     }
 
-    /// The founder holds a founding, of which nobody has heard.
+    /// Exchanges hellos until node 0 has stored a bootstrap record that no other node has seen.
     fn let_found(&mut self) {
         [(1, 0), (2, 0), (0, 1), (0, 2), (1, 0), (2, 0)].into_iter().for_each(|(from, to)| self.tell(from, to));
         assert_eq!(self.holders(), [0]);
     }
 
-    /// F6: nothing is given up of which most directories are still there.
+    /// Checks bootstrap F6: a bootstrap is never declared failed while a majority of its directories exist.
     fn judge_doom(&self) {
         for founding in self.nodes.iter().filter(|node| node.process.is_doomed()).flat_map(|node| &node.stored) {
             let left = self.nodes.iter().filter(|node| founding.names(&node.identity)).count();
-            assert!(2 * left <= founding.voters.len(), "a founding is doomed with {left} of its directories");
+            assert!(2 * left <= founding.voters.len(), "a bootstrap was declared failed although {left} of its directories exist");
         }
     }
 
@@ -128,20 +128,20 @@ fn live(seed: u64) {
     }
     all.let_talk(&ALL);
     let holders = all.holders();
-    assert!(replaced > 0 || holders == ALL, "without a lost disk all are voters");
+    assert!(replaced > 0 || holders == ALL, "all nodes must be voters if no disk was lost");
     for id in ALL {
         let is_learner = matches!(all.process(id).waits_for(), Some(Wait::FoundedWithout(_)));
-        assert_eq!(is_learner, !holders.contains(&id), "each holds it, or knows why not");
+        assert_eq!(is_learner, !holders.contains(&id), "each node must store the bootstrap record or know that it was left out");
         assert_eq!(
             all.process(id).is_doomed(),
             holders == [id],
-            "an operator may abandon what has no majority, and only that"
+            "a bootstrap must be abortable exactly when it has lost its majority"
         );
     }
     if let [last] = holders[..] {
         all.replace_disk(last, &ALL);
         all.let_talk(&ALL);
-        assert_eq!(all.holders(), ALL, "after that they found anew");
+        assert_eq!(all.holders(), ALL, "the nodes must bootstrap again after the abort");
     }
 }
 
@@ -172,7 +172,7 @@ fn all_are_asked_again_when_one_has_another_disk() {
     all.tell(0, 2);
     all.replace_disk(0, &ALL);
     all.deliver(blank);
-    // Node 1 says that it is blank, and then takes the first founding from node 2.
+    // Node 1 reports an empty disk, then accepts the first bootstrap record from node 2.
     [(1, 0), (0, 1), (1, 0), (1, 2), (2, 1)].into_iter().for_each(|(from, to)| all.tell(from, to));
     all.replace_disk(2, &ALL);
     [(2, 0), (0, 2), (2, 0)].into_iter().for_each(|(from, to)| all.tell(from, to));
@@ -208,7 +208,7 @@ fn a_list_of_one_founds_at_once() {
     let mut all = Nodes::new(1);
     all.replace_disk(2, &[2]);
     let node = &mut all.nodes[2];
-    let founding = node.process.found(&mut || all.chance.below(u64::MAX)).expect("it needs nobody");
+    let founding = node.process.found(&mut || all.chance.below(u64::MAX)).expect("a single voter bootstraps without peers");
     assert_eq!(founding.voters, [(2, node.identity.directory_id)].into());
 }
 

@@ -1,10 +1,12 @@
-//! The cluster's protocols as the engine decides them.
+//! Randomized tests of the engine's cluster protocols.
 //!
-//! `quorum.rs` has the metadata cores of several nodes live in the simulated world, with its sockets and disks. The others have
-//! clocks, networks and disks that are only values.
-//! `replication/` has the controller and the replicas of brokers live through faults, and holds the invariants of the model
-//! `replication` after each event; `founding.rs` has nodes found a cluster. A seed takes milliseconds: `SEEDS=n` lives more of them, from
-//! `SEED` on. With `--features planted` the models' errors are put in.
+//! - `quorum` runs the metadata cores of several nodes in the simulator, with simulated sockets and disks.
+//! - `replication` injects faults into a controller and its brokers, and checks the invariants of the `replication`
+//!   model after each event.
+//! - `bootstrap` forms the first quorum.
+//!
+//! The last two use plain values for clocks, networks and disks, so a seed takes milliseconds. `SEEDS=n` runs `n`
+//! seeds, starting at `SEED`. With `--features planted`, the models' planted bugs are injected into the engine.
 
 #[path = "../node/chance.rs"]
 mod chance;
@@ -24,7 +26,7 @@ fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// So many from 0 on, unless the environment says otherwise.
+/// Returns the seeds to run: `0..count`, unless `SEED` or `SEEDS` is set.
 fn seeds(count: u64) -> Range<u64> {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = setting("SEED");
@@ -32,20 +34,20 @@ fn seeds(count: u64) -> Range<u64> {
     first.unwrap_or(0)..first.unwrap_or(0) + count
 }
 
-/// Those of the seeds whose lives go wrong.
+/// Runs each seed and yields those that panic.
 fn failing(seeds: Range<u64>, live: fn(u64)) -> impl Iterator<Item = u64> {
     seeds.filter(move |seed| catch_unwind(|| live(*seed)).is_err())
 }
 
-/// What arrives of a message that is sent.
+/// Encodes a message as a frame and returns the decoded sender and message.
 fn through_a_frame<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
     let frame = frame::encode(sender, message).concat();
     let (header, body) = frame.split_first_chunk().expect("a frame has a header");
-    let header = Header::parse(header, usize::MAX).expect("it is whole");
-    (header.sender, header.message(Bytes::copy_from_slice(body)).expect("it is a message"))
+    let header = Header::parse(header, usize::MAX).expect("the frame header is valid");
+    (header.sender, header.message(Bytes::copy_from_slice(body)).expect("the frame body decodes"))
 }
 
-/// Puts each bug in, and tells which seeds and which scenarios see it.
+/// Plants each bug in turn and prints the seeds and scenarios that detect it. Panics if a bug goes undetected.
 #[cfg(feature = "planted")]
 fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, live: fn(u64), scenarios: &[(&str, fn())]) {
     let mut missed: Vec<&engine::planted::Bug> = Vec::new();
@@ -58,5 +60,5 @@ fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, live: fn(u64),
         println!("{bug:?}: {} of {} seeds, first {:?}; {seen:?}", found.len(), seeds.end - seeds.start, found.first());
         missed.extend((found.is_empty() && seen.is_empty()).then_some(bug));
     }
-    assert!(missed.is_empty(), "nothing sees {missed:?}");
+    assert!(missed.is_empty(), "undetected planted bugs: {missed:?}");
 }

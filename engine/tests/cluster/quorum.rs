@@ -1,4 +1,4 @@
-//! Three or five metadata cores in the simulated world: they found a cluster, register, make topics, and outlive each other.
+//! Simulates three or five metadata cores through bootstrap, registration, topic creation and failover.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,19 +29,19 @@ struct Node {
     member: Rc<Member>,
     directory: String,
     seen_offset: Cell<i64>,
-    /// Why its last process has ended by itself.
+    /// The error with which the node's last process exited, if any.
     error: Rc<RefCell<Option<String>>>,
 }
 
 struct Cluster {
     world: World,
-    /// Their ids count from 0.
+    /// The nodes, indexed by node id.
     nodes: Vec<Node>,
-    /// So many of them, the first ones, found the cluster.
+    /// Number of initial voters. The first `listed` nodes bootstrap the cluster.
     listed: usize,
-    /// The first image that was seen of each offset.
+    /// The first metadata image observed at each offset.
     images: RefCell<BTreeMap<i64, Arc<MetadataImage>>>,
-    /// Topics of which a controller has said that they are made, and blocks of producer ids that it has given out.
+    /// Topics whose creation a controller has acknowledged. `blocks` holds the allocated producer id blocks.
     made: Rc<RefCell<BTreeMap<String, Uuid>>>,
     blocks: Rc<RefCell<BTreeSet<i64>>>,
     asked: u64,
@@ -72,12 +72,12 @@ impl Cluster {
         }
     }
 
-    /// Three that are whole, with a topic on all of them.
+    /// Starts a healthy three-node cluster with one topic replicated on all nodes.
     fn whole(seed: u64) -> Cluster {
         let mut cluster = Cluster::new(seed, 3, Faults::none());
         (0..3).for_each(|id| cluster.start(id));
         cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
-        cluster.ask(cluster.active().expect("it is whole"), 3);
+        cluster.ask(cluster.active().expect("a healthy cluster has an active controller"), 3);
         cluster.wait_for("a topic", ms(200), |it| it.is_whole() && !it.made.borrow().is_empty());
         cluster
     }
@@ -90,7 +90,7 @@ impl Cluster {
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
             listen: own,
             trust: Default::default(),
-            settings: Settings::new(id as i32, BTreeMap::new()).expect("the defaults"),
+            settings: Settings::new(id as i32, BTreeMap::new()).expect("the default settings are valid"),
             timing: Timing::default(),
             bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },
             most_strangers: 64,
@@ -112,7 +112,7 @@ impl Cluster {
         });
     }
 
-    /// Has a node ask the controller; the cell gets the reply.
+    /// Sends a request to the controller through node `id`. The returned cell receives the reply.
     fn send(&self, id: usize, request: ControllerRequest) -> Rc<RefCell<Option<ControllerReply>>> {
         let (io, told) = (self.world.io(self.nodes[id].machine, 0), Rc::new(RefCell::new(None)));
         let (reply, of_task) = (self.nodes[id].member.ask(&io, request), told.clone());
@@ -123,10 +123,10 @@ impl Cluster {
     fn reply(&self, id: usize, request: ControllerRequest) -> ControllerReply {
         let told = self.send(id, request);
         self.wait_for("a reply", ms(15_000), |_| told.borrow().is_some());
-        told.take().expect("it has come")
+        told.take().expect("the reply has arrived")
     }
 
-    /// The request that gives a registered node a vote, or takes that which it has, by what node `by` knows.
+    /// Builds the request that adds node `id` as a voter, or removes it if it is a voter in the image of node `by`.
     fn change_of_vote(&self, by: usize, id: usize) -> Option<ControllerRequest> {
         let (image, id) = (self.nodes[by].member.image(), id as i32);
         if let Some(voter) = image.voters.get(&id) {
@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     fn change_vote(&self, by: usize, id: usize) -> Result<(), ErrorCode> {
-        let reply = self.reply(by, self.change_of_vote(by, id).expect("it is registered"));
+        let reply = self.reply(by, self.change_of_vote(by, id).expect("the node is registered"));
         let ControllerReply::Done(result) = reply else { unreachable!("{reply:?}") };
         result.map_err(|refusal| refusal.error)
     }
@@ -153,7 +153,7 @@ impl Cluster {
         self.running().find(|(_, node)| node.member.is_active()).map(|(id, _)| id)
     }
 
-    /// Asks a node for a topic and for producer ids.
+    /// Requests a new topic and a block of producer ids through node `id`.
     fn ask(&mut self, id: usize, replication_factor: i16) {
         self.asked += 1;
         let topic =
@@ -171,7 +171,7 @@ impl Cluster {
                     Some(ControllerReply::AllocateProducerIds(Ok(block))) => {
                         assert!(
                             blocks.borrow_mut().insert(block.first),
-                            "producer ids from {} are given twice",
+                            "the producer id block starting at {} was allocated twice",
                             block.first
                         );
                     }
@@ -181,7 +181,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node whether a topic could be made.
+    /// Sends a validate-only CreateTopics request through node `id`.
     fn check_a_topic(&self, id: usize) -> Result<(), ErrorCode> {
         let topic =
             NewTopic { name: "checked".to_owned(), partitions: 1, replication_factor: 1, ..NewTopic::default() };
@@ -190,26 +190,26 @@ impl Cluster {
         topics[0].result.as_ref().map(drop).map_err(|refusal| refusal.error)
     }
 
-    /// An image is its offset's, on whichever node, in whichever life.
+    /// Checks that images with the same offset are equal across all nodes and restarts.
     fn look(&self) {
         for (_, node) in self.running() {
             let image = node.member.image();
             if node.seen_offset.replace(image.offset) != image.offset {
                 let mut images = self.images.borrow_mut();
                 let first = images.entry(image.offset).or_insert_with(|| image.clone());
-                assert!(*first == image, "two images have the offset {}", image.offset);
+                assert!(*first == image, "two different images have offset {}", image.offset);
             }
         }
     }
 
     fn assert_keeps_its_word(&self, image: &MetadataImage) {
         for (name, id) in self.made.borrow().iter() {
-            assert_eq!(image.names.get(name), Some(id), "topic {name} was acknowledged");
+            assert_eq!(image.names.get(name), Some(id), "acknowledged topic {name} was lost");
         }
-        assert!(self.blocks.borrow().last().is_none_or(|last| *last < image.next_producer_id), "so were these ids");
+        assert!(self.blocks.borrow().last().is_none_or(|last| *last < image.next_producer_id), "an acknowledged producer id block was lost");
     }
 
-    /// Gives how long it took.
+    /// Runs until `condition` holds and returns the elapsed time. Panics after `max`.
     fn wait_for(&self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
         let began = self.world.now();
         while !has_come(self) {
@@ -220,7 +220,7 @@ impl Cluster {
             };
             assert!(
                 self.world.now().since(began) < most,
-                "in vain for {what}: {:?}",
+                "timed out waiting for {what}: {:?}",
                 self.nodes.iter().map(state).collect::<Vec<_>>()
             );
             self.world.run_for(ms(5));
@@ -234,7 +234,7 @@ impl Cluster {
         self.wait_for("time", duration + ms(10), |it| it.world.now() >= end);
     }
 
-    /// Whether all run, have the same image, and are unfenced in it.
+    /// Returns true if all nodes are running, unfenced and at the active controller's image.
     fn is_whole(&self) -> bool {
         let Some(image) = self.active().map(|id| self.nodes[id].member.image()) else { return false };
         let is_there =
@@ -242,7 +242,7 @@ impl Cluster {
         self.running().filter(is_there).count() == self.nodes.len()
     }
 
-    /// Whether another node's image has others lead all partitions.
+    /// Returns true if, in the next node's image, node `id` is fenced and in no ISR, and every partition has a leader.
     fn has_replaced(&self, id: usize) -> bool {
         let image = self.nodes[(id + 1) % self.nodes.len()].member.image();
         let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
@@ -250,7 +250,7 @@ impl Cluster {
     }
 }
 
-/// Gives how many topics were made, and the hash of all that has happened.
+/// Runs one seed. Returns the number of topics created and the trace hash.
 fn live_and_count(seed: u64) -> (usize, u64) {
     let mut chance = Chance::new(seed);
     let count = if seed % 4 == 3 { 5 } else { 3 };
@@ -266,7 +266,7 @@ fn live_and_count(seed: u64) -> (usize, u64) {
         if is_running {
             cluster.ask(id, 1 + chance.below(2) as i16);
         }
-        // Soon after the request, while its entry is under way.
+        // Crash shortly after the request, while its log entry is in flight.
         let soon = Duration::from_micros(chance.below(3_000));
         match chance.below(24) {
             0..=2 if is_running => cluster.world.crash_after(machine, kind, soon),
@@ -291,7 +291,7 @@ fn live_and_count(seed: u64) -> (usize, u64) {
     }
     cluster.world.set_faults(Faults::none());
     cluster.world.heal();
-    // Until what has struck before has ended the processes that it is going to.
+    // Earlier faults can still end a process, so restart nodes several times.
     for _ in 0..3 {
         (0..count).for_each(|id| {
             if !cluster.world.is_running(cluster.nodes[id].machine) {
@@ -300,12 +300,12 @@ fn live_and_count(seed: u64) -> (usize, u64) {
         });
         cluster.run_for(ms(3_000));
     }
-    cluster.wait_for("all to be back", ms(30_000), Cluster::is_whole);
+    cluster.wait_for("all nodes to recover", ms(30_000), Cluster::is_whole);
     let image = cluster.nodes[0].member.image();
     cluster.assert_keeps_its_word(&image);
     assert!(
         image.topics.values().flat_map(|topic| &topic.partitions).all(|state| state.leader >= 0),
-        "all have their disks"
+        "every partition must have a leader, since no disk was lost"
     );
     let made = cluster.made.borrow().len();
     (made, cluster.world.trace_hash())
@@ -331,13 +331,13 @@ fn a_seed_is_lived_the_same_twice_and_much_happens_in_it() {
 fn a_killed_node_is_replaced_long_before_its_lease_runs_out_and_comes_back() {
     for seed in 0..6 {
         let mut cluster = Cluster::whole(seed);
-        let (is_controller, active) = (seed % 2 == 0, cluster.active().expect("it is whole"));
+        let (is_controller, active) = (seed % 2 == 0, cluster.active().expect("a healthy cluster has an active controller"));
         let id = if is_controller { active } else { (active + 1) % 3 };
         cluster.run_for(ms(500));
         cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
-        cluster.wait_for("other leaders", ms(if is_controller { 300 } else { 60 }), |it| it.has_replaced(id));
+        cluster.wait_for("leader failover", ms(if is_controller { 300 } else { 60 }), |it| it.has_replaced(id));
         cluster.start(id);
-        cluster.wait_for("its return", ms(1_000), Cluster::is_whole);
+        cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_whole);
     }
 }
 
@@ -345,43 +345,43 @@ fn a_killed_node_is_replaced_long_before_its_lease_runs_out_and_comes_back() {
 fn a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it() {
     for seed in 0..24 {
         let mut cluster = Cluster::whole(seed);
-        let old = cluster.active().expect("it is whole");
+        let old = cluster.active().expect("a healthy cluster has an active controller");
         cluster.world.set_faults(Faults { slow_disk: 0.5, ..Faults::none() });
         cluster.ask(old, 1);
-        // That for a topic waits until all brokers show it; that for producer ids leaves at once.
+        // The CreateTopics reply waits until all brokers publish the topic; the producer id reply is sent immediately.
         assert!(cluster.world.run_until(ms(5_000), || cluster.blocks.borrow().len() == 2));
         cluster.nodes.iter().for_each(|node| cluster.world.crash(node.machine, CrashKind::TotalPowerLoss));
         cluster.world.set_faults(Faults::none());
         (0..3).filter(|id| *id != old).for_each(|id| cluster.start(id));
         assert!(cluster.world.run_until(ms(10_000), || cluster.active().is_some()));
-        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("there is one")].member.image());
+        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("a controller is active")].member.image());
     }
 }
 
 #[test]
 fn a_paused_controller_is_replaced_within_its_lease_and_one_second() {
     let cluster = Cluster::whole(1);
-    let id = cluster.active().expect("it is whole");
+    let id = cluster.active().expect("a healthy cluster has an active controller");
     cluster.world.pause(cluster.nodes[id].machine, ms(5_000));
-    cluster.wait_for("other leaders", ms(3_000), |it| it.has_replaced(id));
+    cluster.wait_for("leader failover", ms(3_000), |it| it.has_replaced(id));
     cluster.run_for(ms(3_000));
-    cluster.wait_for("its return", ms(2_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_whole);
 }
 
 #[test]
 fn a_controller_that_is_cut_off_confirms_nothing_also_if_nothing_would_change() {
     let cluster = Cluster::whole(1);
-    let (active, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("it is whole");
+    let (active, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("a healthy cluster has an active controller");
     (0..3).filter(|id| *id != active).for_each(|id| cluster.world.cut(cluster.nodes[id].machine, machine));
     assert_eq!(cluster.check_a_topic(active), Err(ErrorCode::RequestTimedOut));
 }
 
-/// Raft tells it nothing any more: it learns the entries of its successor as a node without a vote does.
+/// A removed voter gets no more Raft messages. It learns its successor's entries the way non-voters do.
 #[test]
 fn a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own() {
     for seed in 0..4 {
         let mut cluster = Cluster::whole(seed);
-        let (old, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("it is whole");
+        let (old, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("a healthy cluster has an active controller");
         let others = [(old + 1) % 3, (old + 2) % 3];
         for other in others.map(|id| cluster.nodes[id].machine) {
             cluster.world.cut(machine, other);
@@ -410,36 +410,36 @@ fn a_node_without_a_founding_says_that_no_controller_answers() {
 #[test]
 fn a_node_that_cannot_write_metadata_is_fenced_until_it_can() {
     let mut cluster = Cluster::whole(1);
-    let active = cluster.active().expect("it is whole");
+    let active = cluster.active().expect("a healthy cluster has an active controller");
     let id = (active + 1) % 3;
     cluster.world.fill_disk(cluster.nodes[id].machine, 0);
-    // Until the room is used up that its files have taken ahead.
+    // Use up the space that the node's files have preallocated.
     for _ in 0..700 {
         cluster.ask(active, 4);
         cluster.run_for(ms(10));
     }
-    cluster.wait_for("other leaders", ms(5_000), |it| it.has_replaced(id));
+    cluster.wait_for("leader failover", ms(5_000), |it| it.has_replaced(id));
     cluster.world.set_disk_capacity(cluster.nodes[id].machine, 1 << 30);
-    cluster.wait_for("its return", ms(5_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(5_000), Cluster::is_whole);
 }
 
 #[test]
 fn strangers_that_keep_connections_open_keep_no_peer_out() {
     let mut cluster = Cluster::whole(1);
-    let id = (cluster.active().expect("it is whole") + 1) % 3;
+    let id = (cluster.active().expect("a healthy cluster has an active controller") + 1) % 3;
     cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
     let addresses: Vec<_> =
         cluster.running().map(|(_, it)| SocketAddr::new(cluster.world.address(it.machine), PORT)).collect();
     let _streams = cluster.world.block_on(cluster.world.add_node(), |io| async move {
         let mut streams = Vec::new();
         for address in addresses.repeat(100) {
-            streams.push(io.connect(address).await.expect("it listens"));
+            streams.push(io.connect(address).await.expect("the node is listening"));
         }
         streams
     });
-    cluster.wait_for("other leaders", ms(100), |it| it.has_replaced(id));
+    cluster.wait_for("leader failover", ms(100), |it| it.has_replaced(id));
     cluster.start(id);
-    cluster.wait_for("its return", ms(1_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_whole);
 }
 
 #[test]
@@ -452,25 +452,25 @@ fn a_blank_disk_has_no_vote() {
     (0..3).for_each(|id| cluster.start(id));
     cluster.run_for(ms(10_000));
     assert_eq!((cluster.active(), cluster.nodes[0].member.image().offset), (None, -1));
-    // It was only not mounted.
+    // Node 1 gets its original disk back, as if it had only been unmounted.
     cluster.world.crash(cluster.nodes[1].machine, CrashKind::Kill);
     cluster.nodes[1].directory = "/a".to_owned();
     cluster.start(1);
     cluster.wait_for("a controller", ms(3_000), |it| it.active().is_some());
 }
 
-/// With a voter that has missed the last entries it would be a majority without them. The copy is of a process that goes on, and all
-/// lose their power, so that only a disk can remember.
+/// A restored disk and a lagging voter would form a majority without the latest entries. The copy is taken from a
+/// running process, and all nodes then lose power, so detection must rely on persistent state.
 #[test]
 fn an_older_copy_of_a_disk_has_no_vote() {
     for seed in 0..4 {
         let mut cluster = Cluster::whole(seed);
-        let active = cluster.active().expect("it is whole");
+        let active = cluster.active().expect("a healthy cluster has an active controller");
         let (copied, behind) = if seed < 2 { (active, (active + 1) % 3) } else { ((active + 1) % 3, (active + 2) % 3) };
         let machine = cluster.nodes[copied].machine;
         for (path, _) in cluster.world.files(machine) {
-            let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all is there"));
-            cluster.world.put_file(machine, &copy, &cluster.world.file_content(machine, &path).expect("it is there"));
+            let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all files are under /a"));
+            cluster.world.put_file(machine, &copy, &cluster.world.file_content(machine, &path).expect("the file exists"));
         }
         cluster.ask(active, 1);
         cluster.run_for(ms(6_000));
@@ -486,7 +486,7 @@ fn an_older_copy_of_a_disk_has_no_vote() {
         assert!(cluster.nodes[copied].error.take().is_some_and(|why| why.contains("older copy")));
         cluster.start(3 - copied - behind);
         cluster.wait_for("a controller", ms(5_000), |it| it.active().is_some());
-        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("there is one")].member.image());
+        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("a controller is active")].member.image());
     }
 }
 
@@ -502,10 +502,10 @@ fn a_lost_disk_of_a_voter_is_replaced() {
         cluster.nodes[2].directory = "/blank".to_owned();
         cluster.start(2);
         cluster.run_for(ms(3_000));
-        cluster.wait_for("its return as a broker", ms(5_000), Cluster::is_whole);
+        cluster.wait_for("the node to rejoin as a broker", ms(5_000), Cluster::is_whole);
         assert_eq!([cluster.change_vote(2, 2), cluster.change_vote(2, 2)], [Ok(()), Ok(())]);
         cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
-        assert_eq!(cluster.check_a_topic(1), Ok(()), "with its vote two are a majority");
+        assert_eq!(cluster.check_a_topic(1), Ok(()), "the new voter must count towards the majority");
     }
 }
 
@@ -515,10 +515,10 @@ fn one_voter_becomes_three_and_leaves() {
         let mut cluster = Cluster { listed: 1, ..Cluster::new(seed, 3, Faults::none()) };
         (0..3).for_each(|id| cluster.start(id));
         cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
-        assert_eq!(cluster.change_vote(0, 0), Err(ErrorCode::VoterNotFound), "the last one stays");
+        assert_eq!(cluster.change_vote(0, 0), Err(ErrorCode::VoterNotFound), "the last voter must not be removed");
         cluster.world.pause(cluster.nodes[1].machine, ms(7_000));
         cluster.run_for(ms(6_000));
-        assert_eq!(cluster.change_vote(0, 1), Err(ErrorCode::RequestTimedOut), "it does not follow");
+        assert_eq!(cluster.change_vote(0, 1), Err(ErrorCode::RequestTimedOut), "an unresponsive node must not become a voter");
         cluster.run_for(ms(3_000));
         assert_eq!([1, 2, 0].map(|id| cluster.change_vote(0, id)), [Ok(()); 3]);
         cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
@@ -529,25 +529,25 @@ fn one_voter_becomes_three_and_leaves() {
 #[test]
 fn a_snapshot_bounds_the_log_and_brings_back_who_was_away() {
     let mut cluster = Cluster::whole(0);
-    let (active, away) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("it is whole");
+    let (active, away) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
     cluster.world.crash(cluster.nodes[away].machine, CrashKind::Kill);
     for _ in 0..1_500 {
         cluster.reply(active, ControllerRequest::AllocateProducerIds { count: 1 });
     }
     let longest = cluster.world.files(cluster.nodes[active].machine).into_iter().map(|(_, bytes)| bytes).max();
-    assert!(longest < Some(1_500 * 4096 / 2), "each entry has taken a block: {longest:?}");
+    assert!(longest < Some(1_500 * 4096 / 2), "snapshots must limit the log size; largest file: {longest:?}");
     cluster.start(away);
-    cluster.wait_for("its return", ms(2_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_whole);
     cluster.world.crash(cluster.nodes[active].machine, CrashKind::Kill);
-    assert_eq!(cluster.check_a_topic(away), Ok(()), "it votes again");
+    assert_eq!(cluster.check_a_topic(away), Ok(()), "the restarted node must vote again");
 }
 
 #[test]
 fn a_request_that_is_sent_again_is_decided_once() {
     let mut cluster = Cluster::whole(1);
-    let (active, asker) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("it is whole");
+    let (active, asker) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
     cluster.ask(asker, 1);
-    // Its reply is held up, until it has been sent again.
+    // Block the reply until the request has been retried.
     cluster.world.cut(cluster.nodes[active].machine, cluster.nodes[asker].machine);
     cluster.run_for(ms(1_200));
     let given_out = cluster.nodes[active].member.image().next_producer_id;
@@ -562,10 +562,10 @@ fn another_nodes_disk_is_refused() {
     let (from, to) = (cluster.nodes[0].machine, cluster.nodes[1].machine);
     cluster.world.crash(to, CrashKind::Kill);
     for (path, _) in cluster.world.files(from) {
-        cluster.world.put_file(to, &path, &cluster.world.file_content(from, &path).expect("it is there"));
+        cluster.world.put_file(to, &path, &cluster.world.file_content(from, &path).expect("the file exists"));
     }
     cluster.start(1);
-    cluster.wait_for("its end", ms(1_000), |it| it.nodes[1].error.borrow().is_some());
+    cluster.wait_for("the node to exit", ms(1_000), |it| it.nodes[1].error.borrow().is_some());
     assert_eq!(cluster.nodes[1].error.take().as_deref(), Some("/a is that of node 0, and this is node 1"));
 }
 
@@ -578,11 +578,11 @@ fn a_stranger_gets_nothing() {
     let stranger = cluster.world.add_node();
     for said in [vec![vec![0; 100].into()], frame::encode(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
         let answered = cluster.world.block_on(stranger, |io| async move {
-            let stream = io.connect(address).await.expect("it listens");
-            stream.write(said).await.expect("there is room for it");
+            let stream = io.connect(address).await.expect("the node is listening");
+            stream.write(said).await.expect("the socket buffer has capacity");
             stream.read(bytes::BytesMut::with_capacity(1)).await.0
         });
-        assert_eq!(answered.unwrap_or(0), 0, "its connection is closed");
+        assert_eq!(answered.unwrap_or(0), 0, "the connection must be closed without a response");
     }
     assert!(cluster.is_whole() && cluster.nodes[0].member.image() == before);
 }
@@ -601,12 +601,12 @@ fn planted_bugs_are_found() {
             ("woken", a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own),
             ("older copy", an_older_copy_of_a_disk_has_no_vote),
             ("abandoned", a_founding_that_has_lost_its_disks_half_way_is_abandoned),
-            ("founder's disk", a_founder_offers_nothing_that_it_has_not_stored),
+            ("initiator's disk", a_founder_offers_nothing_that_it_has_not_stored),
         ],
     );
 }
 
-/// What an operator is told at the first node, which does not run.
+/// Runs `abort-bootstrap` on node 0, which must be stopped.
 fn abandon(cluster: &Cluster) -> Result<(), String> {
     let machine = cluster.nodes[0].machine;
     cluster.world.start(machine, 1, |_| std::future::pending::<()>());
@@ -616,7 +616,7 @@ fn abandon(cluster: &Cluster) -> Result<(), String> {
     result.map_err(|error| error.to_string())
 }
 
-/// Until that node holds a founding; gives its directory's id.
+/// Runs until node `id` has stored a bootstrap record. Returns its directory id.
 fn let_join(cluster: &Cluster, id: usize) -> Uuid {
     let member = cluster.nodes[id].member.clone();
     cluster.world.block_on(cluster.nodes[id].machine, |_| async move { member.joined().await.directory_id })
@@ -628,7 +628,7 @@ fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
     (0..3).for_each(|id| cluster.start(id));
     let (machine, directory_id) = (cluster.nodes[0].machine, let_join(&cluster, 0));
     (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
-    assert!(abandon(&cluster).expect_err("the others may come back").contains("may still succeed"));
+    assert!(abandon(&cluster).expect_err("the other voters may still return").contains("may still succeed"));
     (1..3).for_each(|id| cluster.nodes[id].directory = "/b".to_owned());
     (0..3).for_each(|id| cluster.start(id));
     cluster.world.run_for(ms(5_000));
@@ -637,9 +637,9 @@ fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
     assert_eq!(abandon(&cluster), Ok(()));
     cluster.start(0);
     cluster.wait_for("a cluster", ms(5_000), Cluster::is_whole);
-    assert_ne!(let_join(&cluster, 0), directory_id, "a late offer of the first founding would name it");
+    assert_ne!(let_join(&cluster, 0), directory_id, "the directory id must change, or a delayed offer of the first bootstrap would match it");
     cluster.world.crash(machine, CrashKind::PowerLoss);
-    assert!(abandon(&cluster).expect_err("it has entries").contains("has been at work"));
+    assert!(abandon(&cluster).expect_err("the metadata log has entries").contains("has been at work"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Appends: what is judged, when it is answered, and what the next start takes over.
+//! Tests of appends: validation, acknowledgement timing and recovery after a restart.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn each_part_is_judged_by_itself() {
     let broker = started(&[("max.message.bytes", "1000")]);
     let part = |id, records| ProducePart { id, records, guard: None };
     let mut broken = batch(0, b"broken").to_vec();
-    *broken.last_mut().expect("it has bytes") ^= 1;
+    *broken.last_mut().expect("the batch is not empty") ^= 1;
     let unknown = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
     let results = broker.append(
         -1,
@@ -64,11 +64,11 @@ fn an_answer_is_one_of_stable_storage_unless_nobody_wants_that() {
         assert_eq!((results[0].error, results[0].base_offset), (ErrorCode::None, 0));
         assert_eq!(broker.offset_at(0, -1, false).offset, i64::from(is_durable), "acks {acks}, {configs:?}");
         broker.world.run_for(Duration::from_secs(1));
-        assert_eq!(broker.offset_at(0, -1, false).offset, 1, "and then it is there for all");
+        assert_eq!(broker.offset_at(0, -1, false).offset, 1, "the record must eventually become visible");
     }
 }
 
-/// Batches of another start's journal may be larger than this one's files.
+/// Batches recovered from the previous journal may be larger than the new journal's files.
 #[test]
 fn a_start_takes_over_what_other_cores_with_a_larger_journal_had() {
     const BATCHES: i64 = 12;
@@ -93,9 +93,9 @@ fn a_start_takes_over_what_other_cores_with_a_larger_journal_had() {
             let read = Read { read_committed: false, max_bytes: 1, first_whole: true, parts };
             let part = broker.read_parts(read).remove(0);
             let records = part.records.concat();
-            let records = engine::record::batches(&records).next().expect("a batch").expect("a whole one");
+            let records = engine::record::batches(&records).next().expect("a batch").expect("a complete batch");
             let record = engine::record::Records::new(records.records_section(), 1).next();
-            let record = record.expect("a record").expect("a whole one");
+            let record = record.expect("a record").expect("a complete record");
             assert!(record.value == Some(&value(partition, number)[..]), "{partition} at {number}");
         }
     }

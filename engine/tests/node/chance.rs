@@ -1,15 +1,15 @@
-//! Numbers that look like chance, and are the same for the same seed.
+//! A deterministic pseudo-random number generator for tests.
 
-/// Xorshift.
+/// A xorshift generator.
 pub(crate) struct Chance(u64);
 
 impl Chance {
-    /// Those of that seed.
+    /// Creates a generator from `seed`.
     pub(crate) fn new(seed: u64) -> Chance {
         Chance((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// One from 0 on, less than `most`.
+    /// Returns a number in `0..limit`.
     pub(crate) fn below(&mut self, most: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;

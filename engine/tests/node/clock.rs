@@ -1,4 +1,4 @@
-//! A wall clock that was wrong for a while deletes nothing that is young.
+//! Tests that a temporarily wrong wall clock does not make retention delete recent records.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::test_node::TestNode;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// A broker that looks every second, and keeps records for a day.
+/// Starts a broker with one day of retention, checked every second.
 fn start(world: &Rc<World>, node: NodeId) -> Broker {
     let settings = [("log.retention.check.interval.ms".to_owned(), "1000".to_owned())].into();
     let settings = Settings::new(1, settings).expect("valid settings");
@@ -22,7 +22,7 @@ fn start(world: &Rc<World>, node: NodeId) -> Broker {
     Broker::start(world.clone(), node, config, 1, &[("segment.ms", "1000"), ("retention.ms", "86400000")])
 }
 
-/// Appends a record that says a time which is long past, so that its age is that of its receipt.
+/// Appends a record with a very old timestamp, so that its age is measured from its arrival.
 fn append(broker: &Broker, number: i64) {
     let mut batch = BatchBuilder::new();
     batch.append(1000 + number, None, Some(&[1; 600_000]), &[]);
@@ -46,8 +46,8 @@ fn a_clock_that_steps_back_and_forward_again_makes_nothing_old() {
     }
 }
 
-/// A machine whose own clock is wrong is set right by another one soon after each start. What comes until then says nothing of the
-/// time.
+/// Models a wrong hardware clock that time synchronization corrects soon after each start. Appends before the
+/// correction must not confirm the wrong time.
 #[test]
 fn a_clock_that_is_wrong_at_each_start_makes_nothing_old() {
     for behind_first in [false, true] {
@@ -91,7 +91,7 @@ fn a_short_life_with_a_clock_that_is_behind_makes_nothing_old() {
     assert_eq!(broker.offset_at(0, -2, false).offset, 0);
 }
 
-/// Whoever sets it right within an hour loses nothing; after that it is believed.
+/// No records are lost if the clock is corrected within an hour. After that, the broker trusts the clock.
 #[test]
 fn a_clock_that_is_wrong_since_before_the_start_makes_nothing_old_for_an_hour() {
     for is_set_right in [true, false] {

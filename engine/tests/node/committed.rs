@@ -1,4 +1,4 @@
-//! What consumers make of transactions.
+//! Filters fetched batches the way a `read_committed` consumer does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,9 +6,9 @@ use engine::record::control::parse_marker;
 use engine::record::{BatchView, batches};
 use engine::shard::message::ReadPart;
 
-/// Shows the batches of an answer to a Fetch from `offset` on that Kafka's consumer goes through with
-/// isolation.level=read_committed: neither markers nor what was aborted. Some may have no records any more, left for their
-/// producers' sake. Gives the offset to go on from.
+/// Calls `visit` for each fetched batch that Kafka's consumer processes with `isolation.level=read_committed`, skipping
+/// markers and aborted batches. Includes empty batches that compaction kept for producer state. Returns the next fetch
+/// offset.
 pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut see: impl FnMut(&BatchView<'_>)) -> i64 {
     let mut to_come = part.aborted_transactions.clone();
     to_come.sort_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
@@ -31,7 +31,8 @@ pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut see: impl FnM
     offset
 }
 
-/// What the consumer hands to its user: batches have one record, not compressed. As [`each_committed`].
+/// Like [`each_committed`], but collects the values by offset. Batches must be uncompressed and hold at most one
+/// record.
 pub(crate) fn consume_committed(part: &ReadPart, offset: i64, values: &mut BTreeMap<i64, String>) -> i64 {
     each_committed(part, offset, |batch| {
         if batch.record_count() > 0 {

@@ -1,8 +1,11 @@
-//! Compacted logs against a list of all records that were ever appended, over crashes.
+//! Checks compacted logs, across crashes, against a list of all records ever appended.
 //!
-//! What a reader of committed records finds was appended at that offset; for each key it ends with the latest value, or with none
-//! if that was a tombstone; what is missing was superseded or aborted, or is a tombstone that had its time. Readers begin anywhere. The last batch of
-//! each producer is there, if need be without records: who rebuilds what is known of producers finds its sequence.
+//! For a `read_committed` reader that starts at any offset:
+//!
+//! - Every record read was appended at that offset.
+//! - Each key ends with its latest value, or with none after a tombstone.
+//! - A missing record was superseded, aborted or an expired tombstone.
+//! - Each producer's last batch remains, possibly empty, so that producer state can be rebuilt.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,7 +24,7 @@ use crate::committed::each_committed;
 use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 4;
-/// How long tombstones are to be seen.
+/// The topic's `delete.retention.ms`: how long tombstones must stay visible.
 const DELETE_RETENTION_MS: i64 = 1_500;
 const TOPIC: &[(&str, &str)] = &[
     ("cleanup.policy", "compact"),
@@ -41,7 +44,7 @@ struct Appended {
 
 type Log = BTreeMap<i64, Appended>;
 
-/// Of so few records nothing else makes a segment.
+/// The log is so small that only compaction causes a segment to be written.
 #[test]
 fn a_small_log_is_compacted_too() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -77,7 +80,7 @@ fn a_small_log_is_compacted_too() {
     });
     let records = first[0].records.iter().flat_map(|bytes| engine::record::batches(bytes)).flatten();
     let left = records.filter(|batch| batch.base_offset() < 100).map(|batch| batch.record_count()).sum::<i32>();
-    assert_eq!(left, 0, "the keys are deleted, and nobody can read what they had");
+    assert_eq!(left, 0, "compaction must remove all records of deleted keys");
 }
 
 struct Story {
@@ -86,9 +89,9 @@ struct Story {
     seed: u64,
     chance: Chance,
     logs: BTreeMap<i32, Log>,
-    /// The next sequence of each partition's producers.
+    /// Next sequence number by partition and producer id.
     sequences: BTreeMap<(i32, i64), i32>,
-    /// The epochs of each partition's producers of transactions.
+    /// Epoch of each transactional producer, by partition and producer id.
     epochs: BTreeMap<(i32, i64), i16>,
 }
 
@@ -113,7 +116,7 @@ impl Story {
         self.sequences.insert(producer, sequence + records);
     }
 
-    /// A transaction of some batches, with others between them.
+    /// Runs a transaction of one to three batches, interleaved with other appends.
     fn transact(&mut self, broker: &Broker) {
         let partition = self.chance.below(PARTITIONS as u64) as i32;
         let (id, is_aborted) = (10 + self.chance.below(2) as i64, self.chance.below(2) == 0);
@@ -132,7 +135,7 @@ impl Story {
         assert_eq!(broker.write_marker(partition, (id, epoch + 1), !is_aborted), ErrorCode::None);
     }
 
-    /// Appends some records; gives how many.
+    /// Appends a batch of random records and returns their count.
     fn append_batch(
         &mut self,
         broker: &Broker,
@@ -159,7 +162,7 @@ impl Story {
         count
     }
 
-    /// All that a reader finds from an offset on.
+    /// Reads all committed records from offset `from` onwards.
     fn read(&self, broker: &Broker, partition: i32, from: i64) -> Log {
         let (mut found, mut offset, mut unpacked) = (Log::new(), from, Unpacked::default());
         let mut last_sequences = BTreeMap::new();
@@ -170,7 +173,7 @@ impl Story {
             assert_eq!(part.error, ErrorCode::None, "{partition} at {offset}");
             if part.records.iter().all(|records| records.is_empty()) {
                 let end = part.high_watermark;
-                assert!(offset == end || self.is_gone(partition, offset..end), "{partition}: no way past {offset}");
+                assert!(offset == end || self.is_gone(partition, offset..end), "partition {partition}: the reader is stuck at offset {offset}");
                 let of_partition = self.sequences.range((partition, 0)..(partition + 1, 0));
                 for ((_, producer), next) in of_partition.filter(|_| from == 0) {
                     assert_eq!(last_sequences.get(producer), Some(&(next - 1)), "{partition}: producer {producer}");
@@ -193,7 +196,7 @@ impl Story {
         }
     }
 
-    /// Whether all of these may be missing.
+    /// Returns true if compaction may remove every record in `offsets`.
     fn is_gone(&self, partition: i32, offsets: std::ops::Range<i64>) -> bool {
         let log = &self.logs[&partition];
         log.range(offsets).all(|(offset, record)| self.may_be_missing(log, *offset, record, i64::MAX))
@@ -205,7 +208,7 @@ impl Story {
         is_superseded || had_its_time || record.is_aborted
     }
 
-    /// Reads a partition and judges what is there; gives how much is missing.
+    /// Reads and validates a partition. Returns the number of appended records that the read did not return.
     fn judge(&mut self, broker: &Broker, partition: i32) -> usize {
         let Some(end) = self.logs.get(&partition).and_then(|log| log.last_key_value()).map(|(last, _)| last + 1) else {
             return 0;
@@ -222,7 +225,7 @@ impl Story {
                 Some(there) => assert_eq!(there, record, "seed {}: {partition} at {offset}", self.seed),
                 None => assert!(
                     self.may_be_missing(log, *offset, record, now_ms),
-                    "seed {}: {partition} lacks {offset}, {record:?}",
+                    "seed {}: partition {partition} is missing offset {offset}, {record:?}",
                     self.seed
                 ),
             }
@@ -235,7 +238,7 @@ impl Story {
     }
 }
 
-/// One seed; gives how many records were appended, and how many of them readers missed.
+/// Runs one seed. Returns the number of records appended and the total missing from reads.
 fn live(seed: u64) -> (usize, usize) {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
@@ -274,7 +277,7 @@ fn live(seed: u64) -> (usize, usize) {
     (story.logs.values().map(Log::len).sum(), missing)
 }
 
-/// A producer deletes a key in a transaction, after one of its was aborted that compaction has been through.
+/// A producer deletes a key in a transaction after compaction has processed its earlier aborted transaction.
 #[test]
 fn what_is_committed_after_an_abort_counts() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -282,7 +285,7 @@ fn what_is_committed_after_an_abort_counts() {
     let mut story = Story {
         world: world.clone(),
         node,
-        // What is large goes to its segment at once.
+        // Large batches bypass the journal.
         seed: 1,
         chance: Chance::new(1),
         logs: BTreeMap::new(),
@@ -305,7 +308,7 @@ fn what_is_committed_after_an_abort_counts() {
         let value = value.map(<[u8]>::to_vec);
         let record = Appended { key, value, at_ms: now_ms, is_aborted: is_transactional && key != 1 };
         story.logs.entry(0).or_default().insert(result.base_offset, record);
-        // The next one finds its segment too old, and compaction what is before.
+        // Wait, so that the next append rolls the segment and makes it eligible for compaction.
         world.run_for(Duration::from_millis(400));
     };
     append((1, 0), 0, 1, Some(&[1; 500]));
@@ -316,11 +319,11 @@ fn what_is_committed_after_an_abort_counts() {
     assert_eq!(broker.write_marker(0, (10, 2), true), ErrorCode::None);
     (3..12).for_each(|sequence| append((1, 0), sequence, 3, Some(&[3; 500])));
     let missing = story.judge(&broker, 0);
-    assert!(missing > 3, "the log is compacted: {missing}");
+    assert!(missing > 3, "compaction removed only {missing} records");
 }
 
-/// A batch that unpacks to more than there is memory for stays as it is. When there is more, its keys are superseded by what an
-/// earlier pass knew of: a tombstone that went then would bring back what it has deleted.
+/// Compaction skips a batch that is too large to decompress in memory. Later tombstones must be kept until that batch
+/// is compacted, or its deleted keys would reappear.
 #[test]
 fn what_was_too_large_to_be_gone_through_does_not_come_back() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -329,7 +332,7 @@ fn what_was_too_large_to_be_gone_through_does_not_come_back() {
         let settings = [("log.cleaner.backoff.ms", "50"), ("log.retention.check.interval.ms", "100")];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = Settings::new(1, settings.into()).expect("valid settings");
-        // What is large goes to its segment at once.
+        // Large batches bypass the journal.
         let config = NodeConfig { memory_bytes, settings, past_journal_bytes: Some(400), ..TestNode::config(1) };
         Broker::start(world.clone(), node, config, 1, TOPIC)
     };
@@ -363,11 +366,11 @@ fn what_was_too_large_to_be_gone_through_does_not_come_back() {
             futures_lite::future::block_on(unpacked.each(batch, 64 << 20, &async |_| {}, see)).expect("readable");
         });
     }
-    assert_eq!(latest.get(&1).copied().flatten(), None, "it was deleted");
+    assert_eq!(latest.get(&1).copied().flatten(), None, "a deleted key reappeared");
     assert_eq!((latest[&2], latest[&3]), (Some(12 << 20), Some(500)));
 }
 
-/// Retention takes segments in less time than a pass needs to go through the log.
+/// Retention deletes segments faster than a compaction pass can read the log.
 #[test]
 fn a_log_that_is_also_deleted_is_compacted_and_keeps_no_files() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -397,7 +400,7 @@ fn a_log_that_is_also_deleted_is_compacted_and_keeps_no_files() {
     let files = world.files(node);
     let of_batches = files.iter().filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
     let bytes: u64 = of_batches.map(|(_, len)| len).sum();
-    assert!(bytes < 1_500_000, "{bytes} bytes are on the disk, and 500 000 are to be kept");
+    assert!(bytes < 1_500_000, "{bytes} bytes are on disk, but retention.bytes is 500000");
 }
 
 #[test]
@@ -405,8 +408,8 @@ fn compacted_logs_have_the_latest_value_of_each_key() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(50));
     let all = (first..first + seeds).map(live).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
-    println!("{} records over {seeds} seeds, {} times one was missing", all.0, all.1);
-    assert!(all.1 > all.0 / 2, "logs are compacted");
+    println!("{} records over {seeds} seeds, {} missing from reads", all.0, all.1);
+    assert!(all.1 > all.0 / 2, "compaction removed too few records");
 }
 
 #[cfg(feature = "planted")]

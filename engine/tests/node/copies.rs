@@ -1,4 +1,4 @@
-//! Many partitions with little that is in no segment: it is put into the journal once more, all of it.
+//! Tests checkpoints with many idle partitions, whose small undrained tails are copied forward in the journal.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::broker::Broker;
 use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 2_000;
-/// Idle partitions that get a segment at once, each with files and flushes of its own.
+/// Maximum number of idle partitions drained to segments at once. Each needs its own files and flushes.
 const MOST_AT_ONCE: usize = 256;
 
 #[test]
@@ -25,7 +25,7 @@ fn a_checkpoint_gives_segments_to_few_idle_partitions_at_a_time() {
         batch.append(0, None, Some(&vec![1; bytes]), &[]);
         assert_eq!(broker.append_one(id, &batch), ErrorCode::None);
     };
-    // Together they are more than a group of the journal holds.
+    // Together these batches exceed one commit group.
     (1..PARTITIONS).for_each(|partition| append(broker.id(partition), 2_000));
     let segments =
         || world.files(node).into_iter().filter(|(path, _)| path.extension().is_some_and(|end| end == "log")).count();
@@ -36,6 +36,6 @@ fn a_checkpoint_gives_segments_to_few_idle_partitions_at_a_time() {
         most = most.max(segments() - before);
         before = segments();
     }
-    assert!(before > MOST_AT_ONCE, "an idle partition is not copied for ever: {before}");
-    assert!(most <= MOST_AT_ONCE + 1, "{most} at once");
+    assert!(before > MOST_AT_ONCE, "idle partitions must eventually be drained; found {before} segments");
+    assert!(most <= MOST_AT_ONCE + 1, "{most} segments were created at once");
 }

@@ -1,7 +1,6 @@
-//! The engine in simulation: produce, crash at random moments, start again, and read everything back.
+//! Crash recovery tests: produce, crash at a random moment, restart and read everything back.
 //!
-//! The judge is simple and strict: an acknowledged batch is at its offset with its bytes after every crash, and
-//! whatever else is there was sent and never answered.
+//! Every acknowledged batch must be unchanged at its offset, and no value may appear twice.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +21,7 @@ use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 5;
 
-/// What the clients know: acknowledged values by partition and offset, and all values that were ever sent.
+/// The clients' view: acknowledged values by partition and offset, and the number of values sent.
 #[derive(Default)]
 struct History {
     acknowledged: BTreeMap<(i32, i64), String>,
@@ -36,9 +35,9 @@ struct Run {
 }
 
 impl Run {
-    /// Starts the node and its clients; whatever fails leaves the node to the next crash.
+    /// Starts the node and its producers. A producer stops at its first error.
     fn start(&self, shards: usize) -> TestNode {
-        // In two of three worlds some or all batches go past the journal.
+        // For two seeds out of three, some or all batches bypass the journal.
         let past_journal_bytes = [None, Some(400), Some(1)][(self.world.seed() % 3) as usize];
         let config = NodeConfig { past_journal_bytes, ..TestNode::config(shards) };
         let history = self.history.clone();
@@ -83,7 +82,7 @@ async fn produce_for_ever(io: Io, core: Core, history: Rc<RefCell<History>>, par
     }
 }
 
-/// Everything that the partition shows, by offset.
+/// Reads all visible values of a partition, by offset.
 async fn read_all(core: Core, partition: i32) -> BTreeMap<i64, String> {
     let mut values = BTreeMap::new();
     let Some(id) = partition_id(&core, partition) else { return values };
@@ -92,7 +91,7 @@ async fn read_all(core: Core, partition: i32) -> BTreeMap<i64, String> {
         let from = ReadFrom::new(id, offset, 1 << 20);
         let read = Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts: vec![from] };
         let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), Request::Read(read)).await else {
-            panic!("a running node answers");
+            panic!("a running node replies");
         };
         assert_eq!(parts[0].error, ErrorCode::None, "partition {partition} at {offset}");
         if parts[0].records.is_empty() {
@@ -113,7 +112,8 @@ fn collect(bytes: &Bytes, values: &mut BTreeMap<i64, String>) {
     }
 }
 
-/// One seed: several lives of the node, with other cores each time. Gives how much was acknowledged.
+/// Runs one seed, changing the core count at each restart. Returns the number of acknowledged records and the trace
+/// hash.
 fn live(seed: u64, crashes: u64) -> (usize, u64) {
     let mut faults = Faults::swarm(seed, false);
     faults.no_space = 0.0;
@@ -132,7 +132,7 @@ fn live(seed: u64, crashes: u64) -> (usize, u64) {
     let ready = run.start(2);
     let started = run.world.run_until(Duration::from_secs(120), || ready.core().is_some());
     assert!(started, "seed {seed}: the node starts once the faults are over");
-    let core = ready.core().expect("it is ready");
+    let core = ready.core().expect("the node is ready");
     let expected = run.history.borrow().acknowledged.clone();
     let found: Rc<RefCell<BTreeMap<i32, BTreeMap<i64, String>>>> = Rc::default();
     for partition in 0..PARTITIONS {
@@ -147,7 +147,7 @@ fn live(seed: u64, crashes: u64) -> (usize, u64) {
         let mut distinct: Vec<_> = values.values().collect();
         distinct.sort_unstable();
         distinct.dedup();
-        assert_eq!(distinct.len(), values.len(), "seed {seed}: no value is there twice");
+        assert_eq!(distinct.len(), values.len(), "seed {seed}: a value is duplicated");
     }
     (expected.len(), run.world.trace_hash())
 }
@@ -166,7 +166,7 @@ fn the_same_seed_gives_the_same_trace() {
     assert_eq!(live(7, 2), live(7, 2));
 }
 
-/// How long a start takes after a kill, in the simulation's time: the mean over some seeds.
+/// Returns the simulated restart time after a kill, averaged over five seeds.
 fn restart_time(shards: usize) -> Duration {
     let seeds = 5;
     let of_seed = |seed| {
@@ -177,7 +177,7 @@ fn restart_time(shards: usize) -> Duration {
         for _ in 0..2 {
             let began = run.world.now();
             let ready = run.start(shards);
-            assert!(run.world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: it starts");
+            assert!(run.world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: the node must start");
             took = run.world.now().since(began);
             run.world.crash(node, CrashKind::Kill);
         }
@@ -194,14 +194,14 @@ fn the_cores_read_their_journals_at_the_same_time() {
 }
 
 async fn remove_tree(io: &Io, dir: &Path) {
-    for entry in io.read_dir(dir).await.expect("it is there") {
+    for entry in io.read_dir(dir).await.expect("the directory exists") {
         let path = dir.join(&entry.name);
         match entry.is_dir {
             true => Box::pin(remove_tree(io, &path)).await,
-            false => io.remove_file(&path).await.expect("a file goes"),
+            false => io.remove_file(&path).await.expect("the file can be removed"),
         }
     }
-    io.remove_dir(dir).await.expect("an empty directory goes");
+    io.remove_dir(dir).await.expect("the empty directory can be removed");
 }
 
 fn partition_directories(run: &Run) -> usize {
@@ -210,7 +210,7 @@ fn partition_directories(run: &Run) -> usize {
     listed.expect("readable").into_iter().filter(|entry| entry.name.starts_with("t-")).count()
 }
 
-/// Losing one of our own directories is an operator's mistake that must not cost the records as well.
+/// If an operator deletes the journal or metadata directory, the broker must not delete the partitions as well.
 #[test]
 fn records_are_not_removed_when_what_names_them_is_lost() {
     for lost in ["@journal", "@metadata"] {
@@ -219,21 +219,21 @@ fn records_are_not_removed_when_what_names_them_is_lost() {
         let run = Run { world, node, history: Rc::default() };
         let core = run.start(2);
         run.world.run_for(Duration::from_secs(3));
-        let running = core.core().expect("it runs");
+        let running = core.core().expect("the node is ready");
         run.world.block_on(node, |_| async move { running.stop().await });
         run.world.crash(node, CrashKind::Kill);
-        assert_eq!(partition_directories(&run), PARTITIONS as usize, "all of them have records");
+        assert_eq!(partition_directories(&run), PARTITIONS as usize, "every partition must have a directory");
         run.world.block_on(node, |io| async move { remove_tree(&io, &Path::new("/data").join(lost)).await });
         run.world.crash(node, CrashKind::Kill);
         let core = run.start(2);
         run.world.run_for(Duration::from_secs(60));
-        assert!(core.core().is_none(), "it must not start without {lost}");
+        assert!(core.core().is_none(), "the node must not start without {lost}");
         run.world.crash(node, CrashKind::Kill);
         assert_eq!(partition_directories(&run), PARTITIONS as usize, "nothing is removed without {lost}");
     }
 }
 
-/// Nothing else tells of records that were in no segment yet.
+/// The journal is the only evidence of records that are not yet in a segment.
 #[test]
 fn a_start_without_a_journal_is_refused_as_soon_as_there_are_topics() {
     for lost in ["@journal", "@journal/0", "@journal/1"] {
@@ -248,6 +248,6 @@ fn a_start_without_a_journal_is_refused_as_soon_as_there_are_topics() {
         run.world.crash(node, CrashKind::Kill);
         let core = run.start(2);
         run.world.run_for(Duration::from_secs(60));
-        assert!(core.core().is_none(), "acknowledged records are lost with {lost}");
+        assert!(core.core().is_none(), "the node must not start without {lost}, which held acknowledged records");
     }
 }

@@ -1,8 +1,10 @@
-//! Every kind of file with every kind of damage: what is served is what was written, and what is lost is told.
+//! Applies every kind of corruption to every kind of file, and checks that no wrong data is served and every loss is
+//! reported.
 //!
-//! A node writes partitions with transactions and several segments, and ends cleanly or not. Then one file at a time is
-//! damaged in one place, and the node starts again. Every batch that it shows must be one that was written there; one that
-//! it does not show must answer CORRUPT_MESSAGE; and where a partition's own file is damaged, all others are whole.
+//! A node writes partitions with transactions and several segments, then stops cleanly or is killed. One file at a time
+//! is corrupted in one place, and the node restarts. Every batch served must match the one written at that offset.
+//! Reading a lost batch must return CORRUPT_MESSAGE. Corruption of one partition's file must not affect other
+//! partitions.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,12 +27,12 @@ use crate::test_node::TestNode;
 use crate::written::{Left, PARTITIONS, compacted, config, files, left, look, with_news};
 
 const PAGE: usize = 4096;
-/// The most that one checksum of an index covers, in bytes.
+/// Maximum number of bytes covered by one checksum in an index.
 const RUN: usize = 64 << 10;
-/// Bytes of a large record, so that there are several runs in a segment.
+/// Size of a large record in bytes, chosen so that a segment has several checksum ranges.
 const LARGE: usize = 30_000;
 
-/// What was done to a file.
+/// A way to corrupt a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Damage {
     FlippedBit,
@@ -55,19 +57,19 @@ const DAMAGES: [Damage; 7] = [
 const OF_SEGMENTS: [&str; 4] = ["log", "index", "txnindex", "producers"];
 
 impl Left {
-    /// What a file is. A segment's that is not sealed has room for more.
+    /// Classifies a file. Files of unsealed segments are recognized by their page-aligned length.
     fn kind(&self, path: &Path) -> String {
         let is_open = self.files[path].len().is_multiple_of(PAGE);
         match kind(path) {
             kind if is_open && OF_SEGMENTS.contains(&kind.as_str()) => format!("{kind}, open"),
-            // Most files of a journal are free.
+            // Most journal files are unused, so treat the used ones as their own kind.
             kind if kind == "journal" && self.older.get(path) != self.files.get(path) => format!("{kind}, used"),
             kind => kind,
         }
     }
 }
 
-/// What a file is, by its name.
+/// Classifies a file by its path.
 fn kind(path: &Path) -> String {
     let name = path.file_name().expect("a name").to_string_lossy().into_owned();
     let above = path.parent().and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
@@ -84,7 +86,7 @@ fn kind(path: &Path) -> String {
     }
 }
 
-/// Damages a file of a disk that is to be used next; false if that changes nothing.
+/// Corrupts a file before the node starts. Returns false if the file is unchanged.
 fn harm(world: &World, node: NodeId, left: &Left, path: &Path, damage: Damage, chance: &mut Chance) -> bool {
     let content = &left.files[path];
     let mut harmed = content.clone();
@@ -96,7 +98,7 @@ fn harm(world: &World, node: NodeId, left: &Left, path: &Path, damage: Damage, c
     let hit = page(chance.below(pages));
     match damage {
         Damage::Missing => {
-            world.lose_file(node, path).expect("it is there");
+            world.lose_file(node, path).expect("the file exists");
             return true;
         }
         Damage::Unreadable => {
@@ -121,24 +123,24 @@ fn harm(world: &World, node: NodeId, left: &Left, path: &Path, damage: Damage, c
     harmed != *content
 }
 
-/// What a damage came to.
+/// The effect of one corruption.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Clone, Copy)]
 enum Outcome {
-    /// All is served, and nothing was found: it has hit bytes that nobody needs.
+    /// All records are served and verification finds nothing: only unused bytes were affected.
     Unseen,
-    /// It was found, and all is served.
+    /// Verification detects the corruption, and all records are still served.
     Whole,
     Lost,
     Refused,
 }
 
-/// Damages a file, starts the node, and reads everything.
+/// Corrupts a file, starts the node and reads everything. Returns `None` if the file was unchanged.
 fn sweep_one(left: &Left, path: &Path, damage: Damage, seed: u64) -> Option<Outcome> {
     let (world, node) = left.on_disk(seed);
     harm(&world, node, left, path, damage, &mut Chance::new(seed)).then(|| judge(left, world, node, path, damage))
 }
 
-/// Starts the node, one of whose files is damaged, and reads everything.
+/// Starts a node with one corrupt file and validates every partition.
 fn judge(left: &Left, world: Rc<World>, node: NodeId, path: &Path, damage: Damage) -> Outcome {
     let findings = world.block_on(node, verify);
     world.crash(node, CrashKind::Kill);
@@ -146,21 +148,21 @@ fn judge(left: &Left, world: Rc<World>, node: NodeId, path: &Path, damage: Damag
     if !world.run_until(Duration::from_secs(20), || started.core().is_some()) {
         return Outcome::Refused;
     }
-    let broker = Broker { world, node, core: started.core().expect("it is ready") };
+    let broker = Broker { world, node, core: started.core().expect("the node is ready") };
     let mut outcome = if findings > 0 { Outcome::Whole } else { Outcome::Unseen };
     for (partition, known) in left.partitions.iter().enumerate() {
         let partition = partition as i32;
         let seen = broker.block_on(|core| look(core, partition, known.clone()));
         for (base_offset, crc) in &seen.batches {
             let sent = known.batches.get(base_offset).map(|batch| batch.0);
-            assert!(sent.is_none_or(|sent| sent == *crc), "{partition} at {base_offset}: other bytes than were sent");
+            assert!(sent.is_none_or(|sent| sent == *crc), "partition {partition}, offset {base_offset}: the batch differs from the one produced");
         }
         for (offset, value) in &seen.committed {
-            assert_eq!(known.committed.get(offset), Some(value), "{partition} at {offset}: it was not committed");
+            assert_eq!(known.committed.get(offset), Some(value), "partition {partition}, offset {offset}: an uncommitted value was served");
         }
         assert!(
             !seen.ends_early || append(&broker, partition) == ErrorCode::KafkaStorageError,
-            "partition {partition} gives offsets once more"
+            "partition {partition} reuses lost offsets"
         );
         let is_lost = |offset: &i64| seen.lost.contains(offset);
         assert!(known.batches.keys().all(|offset| seen.batches.contains_key(offset) || is_lost(offset)));
@@ -168,16 +170,16 @@ fn judge(left: &Left, world: Rc<World>, node: NodeId, path: &Path, damage: Damag
         let is_of_partition =
             path.parent().and_then(Path::file_name).is_some_and(|dir| dir.to_string_lossy().starts_with("t-"));
         let is_whole = seen.lost.is_empty() && seen.committed == known.committed;
-        assert!(is_whole || is_own || !is_of_partition, "partition {partition} is harmed by a file of another");
+        assert!(is_whole || is_own || !is_of_partition, "partition {partition} lost data through another partition's file");
         let lost_bytes: usize =
             seen.lost.iter().filter_map(|offset| known.committed.get(offset)).map(String::len).sum();
         let is_of_page = is_own && !matches!(damage, Damage::Shortened | Damage::Missing);
-        assert!(!is_of_page || lost_bytes <= 2 * RUN, "a page lies in two runs at most, and costs {lost_bytes} bytes");
+        assert!(!is_of_page || lost_bytes <= 2 * RUN, "one corrupt page lost {lost_bytes} bytes, more than two checksum ranges");
         if !is_whole {
             outcome = Outcome::Lost;
         }
     }
-    assert!(outcome != Outcome::Lost || findings > 0, "whoever verifies the directory is told");
+    assert!(outcome != Outcome::Lost || findings > 0, "verification must report data loss");
     outcome
 }
 
@@ -188,13 +190,14 @@ fn append(broker: &Broker, partition: i32) -> ErrorCode {
     broker.append_one(broker.id(partition), &batch)
 }
 
-/// What `corelog log verify` finds; one thing at least if it cannot go through the directory.
+/// Returns the number of problems that `corelog log verify` finds, or 1 if it fails.
 async fn verify(io: Io) -> u64 {
     let found = inspect::verify(&io, &["/data".into()], false, &mut |_, _| {}, &mut |_| {}).await;
     found.unwrap_or(1)
 }
 
-/// Damages files of each kind in so many places in each way; gives what that came to, by kind and damage.
+/// Applies each corruption to each kind of file at `samples` random positions. Returns outcome counts by file kind and
+/// corruption.
 fn sweep(left: &Left, is_clean: bool, places: u64) -> BTreeMap<(String, Damage), BTreeMap<Outcome, u64>> {
     let mut by_kind: BTreeMap<String, Vec<&Path>> = BTreeMap::new();
     left.files.keys().for_each(|path| by_kind.entry(left.kind(path)).or_default().push(path));
@@ -224,17 +227,17 @@ fn check(left: &Left, is_clean: bool) {
         println!("clean {is_clean:<5} {kind:<24} {damage:<12?} {counts:?}");
         assert!(
             !counts.contains_key(&Outcome::Refused),
-            "{kind} {damage:?}: one bad file keeps no broker from starting"
+            "{kind} {damage:?}: one corrupt file must not prevent startup"
         );
         let holds_records = kind.starts_with("log") || (!is_clean && kind.starts_with("journal"));
-        assert!(holds_records || !counts.contains_key(&Outcome::Lost), "{kind} {damage:?}: there was another copy");
-        // All that such a file holds counts.
+        assert!(holds_records || !counts.contains_key(&Outcome::Lost), "{kind} {damage:?}: records were lost although another copy existed");
+        // Every byte of a sealed segment belongs to a batch.
         let is_certain = is_clean && kind == "log" && matches!(damage, Damage::FlippedBit | Damage::Missing);
-        assert!(!is_certain || !counts.contains_key(&Outcome::Whole), "{kind} {damage:?}: it was not seen");
+        assert!(!is_certain || !counts.contains_key(&Outcome::Whole), "{kind} {damage:?}: reads did not detect the corruption");
         let is_all_needed = is_clean && OF_SEGMENTS.contains(&kind.as_str());
         let says_whose = ["@lock", "meta.properties", "metadata"].contains(&kind.as_str());
         let is_all_needed = is_all_needed || says_whose && matches!(damage, Damage::ZeroedPage | Damage::Missing);
-        assert!(!is_all_needed || !counts.contains_key(&Outcome::Unseen), "{kind} {damage:?}: it was not found");
+        assert!(!is_all_needed || !counts.contains_key(&Outcome::Unseen), "{kind} {damage:?}: verification did not detect the corruption");
     }
 }
 
@@ -242,9 +245,9 @@ fn check(left: &Left, is_clean: bool) {
 fn a_clean_stop_leaves_segments_that_end_with_their_last_batch() {
     let left = left(1, true, LARGE);
     let segments: Vec<_> = left.files.iter().filter(|(path, _)| kind(path) == "log").collect();
-    assert!(segments.len() > 2 * PARTITIONS as usize, "there are several of each partition");
+    assert!(segments.len() > 2 * PARTITIONS as usize, "each partition must have several segments");
     for (path, content) in segments {
-        let whole: usize = batches(content).map(|batch| batch.expect("nothing else").total_size()).sum();
+        let whole: usize = batches(content).map(|batch| batch.expect("a segment holds only complete batches").total_size()).sum();
         assert_eq!(whole, content.len(), "{}", path.display());
     }
     let (world, node) = left.on_disk(1);
@@ -266,11 +269,11 @@ fn after_a_kill_damage_is_told_and_costs_no_more_than_it_has_hit() {
     check(&with_news(left(1, false, LARGE), 12), false);
 }
 
-/// Nothing in a journal's files stands after the newest one, whose loss looked like a torn end.
+/// No file follows the newest journal file, so its loss could be mistaken for a torn write.
 #[test]
 fn no_file_of_a_journal_is_lost_or_shortened_in_silence() {
     let mut lost = 0;
-    // Journals end in their first file, or in a later one.
+    // Vary whether the journal ends in its first file or a later one.
     for batches in [3, 9, 15] {
         let left = with_news(left(1, false, 300), batches);
         for (path, content) in left.files.iter().filter(|(path, _)| kind(path) == "journal") {
@@ -280,7 +283,7 @@ fn no_file_of_a_journal_is_lost_or_shortened_in_silence() {
                     None => (Damage::Missing, world.lose_file(node, path)),
                     Some(len) => (Damage::Shortened, world.shorten_file(node, path, len as u64)),
                 };
-                harmed.expect("it is there");
+                harmed.expect("the file exists");
                 println!("{} has {len:?} bytes", path.display());
                 let outcome = judge(&left, world, node, path, damage);
                 assert_ne!(outcome, Outcome::Refused);
@@ -288,7 +291,7 @@ fn no_file_of_a_journal_is_lost_or_shortened_in_silence() {
             }
         }
     }
-    assert!(lost >= 12, "some of them held the only copy of records: {lost}");
+    assert!(lost >= 12, "only {lost} cases lost the only copy of a record");
 }
 
 #[test]
@@ -312,14 +315,14 @@ fn a_journal_without_its_checkpoint_refuses_the_start_and_costs_no_segment() {
         for (path, content) in left.files.iter().filter(|(path, _)| left.kind(path) == "log") {
             assert!(
                 now.get(path).is_some_and(|now| now.starts_with(content)),
-                "{} may be of use to a person",
+                "{} must be kept for manual recovery",
                 path.display()
             );
         }
     }
 }
 
-/// The same files, but that two partitions have each other's directory.
+/// Returns `files` with the directories of partitions 1 and 2 swapped.
 fn swapped(files: &BTreeMap<PathBuf, Vec<u8>>) -> BTreeMap<PathBuf, Vec<u8>> {
     let swap = |path: &PathBuf| match path.parent().and_then(Path::to_str) {
         Some("/data/t-1") => Path::new("/data/t-2").join(path.file_name().expect("a name")),
@@ -351,15 +354,15 @@ fn swapped_directories_are_neither_read_nor_changed_and_serve_again_when_they_ar
     for partition in [1, 2] {
         let parts = vec![broker.from(partition, 0)];
         let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts });
-        assert_eq!(read[0].error, ErrorCode::KafkaStorageError, "partition {partition} has the records of another");
-        // The journal keeps what is taken before anybody knows.
+        assert_eq!(read[0].error, ErrorCode::KafkaStorageError, "partition {partition} must not serve another partition's records");
+        // Appends accepted before the swap is detected stay in the journal.
         append(&broker, partition);
     }
     broker.world.run_for(Duration::from_secs(10));
     assert_eq!([0, 1, 2].map(|partition| append(&broker, partition) == ErrorCode::None), [true, false, false]);
     let (world, node) = (broker.world.clone(), broker.node);
     world.crash(node, CrashKind::Kill);
-    assert!(of_both(files(&world, node)) == of_both(left.files.clone()), "their files are as they were");
+    assert!(of_both(files(&world, node)) == of_both(left.files.clone()), "the swapped directories must be unchanged");
     assert!(world.block_on(node, verify) >= 2);
 
     let back = Left { files: swapped(&files(&world, node)), older: BTreeMap::new(), partitions: Vec::new() };
@@ -373,7 +376,7 @@ fn swapped_directories_are_neither_read_nor_changed_and_serve_again_when_they_ar
     let broker = start(&left);
     broker.delete_topic();
     broker.world.run_for(Duration::from_secs(10));
-    assert!(of_both(files(&broker.world, broker.node)) == of_both(left.files.clone()), "a deletion leaves them");
+    assert!(of_both(files(&broker.world, broker.node)) == of_both(left.files.clone()), "topic deletion must keep the swapped directories");
 }
 
 #[test]
@@ -395,7 +398,7 @@ fn records_at_rest_are_looked_through_and_damage_is_counted() {
         };
         assert_eq!(sum(|stats| stats.damaged_ranges.get() as u64), damaged);
         let at_rest: usize = segments.iter().map(|path| left.files[*path].len()).sum();
-        assert!(sum(|stats| stats.scrubbed_bytes.get()) >= at_rest as u64, "all was read");
+        assert!(sum(|stats| stats.scrubbed_bytes.get()) >= at_rest as u64, "the scrub must read all sealed segments");
         assert!(started.cores().iter().all(|core| core.io().stats().housekeeping.scrubbed_s.get() > 0));
     }
 }

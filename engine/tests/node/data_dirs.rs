@@ -1,4 +1,4 @@
-//! Several data directories: where partitions are, and what happens when one of them goes.
+//! Tests of multiple data directories: partition placement, moves and disk removal.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -41,7 +41,7 @@ fn assert_all_is_there(broker: &Broker, end: i64) {
     }
 }
 
-/// How many partitions have files in a data directory, but for those that were being removed when the power went.
+/// Counts the partitions with segments in `dir`, excluding those pending deletion.
 fn partitions_in(world: &World, node: NodeId, dir: &str) -> usize {
     let is_log = |path: &PathBuf| path.starts_with(dir) && path.extension().is_some_and(|extension| extension == "log");
     let mut found: Vec<PathBuf> = world.files(node).into_iter().map(|(path, _)| path).filter(is_log).collect();
@@ -58,11 +58,11 @@ fn a_disk_is_emptied_and_taken_out() {
     let broker = start(&["/one", "/two"], 0);
     put_in_all(&broker, 0..5);
     broker.stop();
-    assert_eq!(["/one", "/two"].map(|dir| partitions_in(&world, node, dir)), [3, 3], "they are spread");
+    assert_eq!(["/one", "/two"].map(|dir| partitions_in(&world, node, dir)), [3, 3], "partitions must be spread evenly");
 
     let alone = TestNode::start(&world, node, config(&["/one"], 0), |_| async {});
     world.run_for(Duration::from_secs(60));
-    assert!(alone.core().is_none(), "half of the records are elsewhere");
+    assert!(alone.core().is_none(), "the node must not start with a data directory missing");
     world.crash(node, CrashKind::Kill);
 
     let broker = start(&["/one", "/two"], 1);
@@ -72,13 +72,13 @@ fn a_disk_is_emptied_and_taken_out() {
     put_in_all(&broker, 10..12);
     drop(broker);
     world.crash(node, CrashKind::PowerLoss);
-    assert_eq!(partitions_in(&world, node, "/two"), 0, "nothing is left there");
+    assert_eq!(partitions_in(&world, node, "/two"), 0, "the retired directory must hold no partitions");
 
     let broker = start(&["/one"], 0);
     assert_all_is_there(&broker, 12);
 }
 
-/// The journals that such a start has begun elsewhere have taken over nothing yet, or a part.
+/// After an interrupted startup, the new journals may hold none or only part of the retired disk's journal.
 #[test]
 fn a_disk_is_not_taken_out_after_a_start_that_was_cut_off_before_it_had_its_journal() {
     let mut refused = 0;
@@ -139,7 +139,7 @@ fn a_disk_with_a_journal_is_missed_whatever_an_emptied_one_remembers() {
     assert!(!world.run_until(Duration::from_secs(10), || without.core().is_some()));
 }
 
-/// What it has of its partitions would be taken for newer than what has come since.
+/// The stale partitions on the returning disk would be mistaken for newer than their replacements.
 #[test]
 fn a_disk_that_was_away_while_others_went_on_does_not_come_back_with_what_it_had() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -155,7 +155,7 @@ fn a_disk_that_was_away_while_others_went_on_does_not_come_back_with_what_it_had
     put_in_all(&broker, 0..5);
     broker.stop();
     let broker = start(&["/one"], true).expect("the loss is accepted");
-    // Those that were on the other disk have begun anew.
+    // Partitions of the missing disk were recreated empty.
     let ends: Vec<i64> = (0..PARTITIONS).map(|partition| broker.offset_at(partition, -1, false).offset).collect();
     assert_eq!(ends.iter().filter(|end| **end == 5).count(), 3, "{ends:?}");
     put_in_all(&broker, 5..7);
@@ -187,7 +187,7 @@ fn the_disk_with_the_metadata_log_is_not_emptied() {
         io.rename(Path::new("/one/@metadata"), Path::new("/two/@metadata")).await.expect("no faults");
     });
     world.crash(node, CrashKind::Kill);
-    assert!(start(), "an operator may move it");
+    assert!(start(), "the node must start once the metadata log has been moved manually");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_partition_stays_where_it_is_if_the_other_disk_has_too_little_room() {
     for to in 0..2 {
         let moved =
             broker.block_on(move |core| async move { core.request(shard, Request::MoveLogs(vec![(id, to)])).await });
-        let Some(Reply::MoveLogs(moved)) = moved else { panic!("answers its request") };
+        let Some(Reply::MoveLogs(moved)) = moved else { panic!("unexpected reply type") };
         let is_there = partitions_in(&world, node, ["/one", "/two"][to]) == 1;
         assert_eq!(moved[0], if is_there { ErrorCode::None } else { ErrorCode::KafkaStorageError });
     }
@@ -225,13 +225,13 @@ fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
         let shard = owner(id, 2);
         let moved =
             broker.block_on(move |core| async move { core.request(shard, Request::MoveLogs(vec![(id, to)])).await });
-        let Some(Reply::MoveLogs(moved)) = moved else { panic!("answers its request") };
+        let Some(Reply::MoveLogs(moved)) = moved else { panic!("unexpected reply type") };
         moved[0]
     };
     let homes = || {
         let sizes = (0..2).flat_map(|shard| {
             let sizes = broker.block_on(move |core| async move { core.request(shard, Request::LogSizes).await });
-            let Some(Reply::LogSizes(sizes)) = sizes else { panic!("answers its request") };
+            let Some(Reply::LogSizes(sizes)) = sizes else { panic!("unexpected reply type") };
             sizes
         });
         let mut homes = vec![usize::MAX; PARTITIONS as usize];
@@ -245,7 +245,7 @@ fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
     for partition in 0..PARTITIONS {
         assert_eq!(move_to(broker.id(partition), partition as usize % 2), ErrorCode::None);
     }
-    assert_eq!(move_to(broker.id(0), 2), ErrorCode::LogDirNotFound, "it is to be emptied");
+    assert_eq!(move_to(broker.id(0), 2), ErrorCode::LogDirNotFound, "a retired directory must not accept partitions");
     let unknown = PartitionId { partition: PARTITIONS, ..broker.id(0) };
     assert_eq!(move_to(unknown, 0), ErrorCode::ReplicaNotAvailable);
     world.run_for(Duration::from_secs(10));
@@ -253,7 +253,7 @@ fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
     assert_all_is_there(&broker, 5);
 }
 
-/// What a flush was to make durable is void if it fails, also that of a segment which is closed to be moved.
+/// Data must not count as durable after a failed flush, including the flush that seals a segment for a move.
 #[test]
 fn a_move_that_meets_an_error_loses_nothing() {
     for nth in 0..40 {
@@ -261,7 +261,7 @@ fn a_move_that_meets_an_error_loses_nothing() {
         let node = world.add_node();
         let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[]);
         let broker = start();
-        // So much that some of it is in the segment, and not flushed.
+        // Append enough that some data is in the segment but not flushed.
         put_in_all(&broker, 0..40);
         let id = broker.id(0);
         let to = usize::from(partitions_in(&world, node, "/two/t-0") == 0);
@@ -275,7 +275,7 @@ fn a_move_that_meets_an_error_loses_nothing() {
     }
 }
 
-/// One bad file would keep its disk from ever being emptied.
+/// Otherwise one lost file would make it impossible to empty its disk.
 #[test]
 fn a_partition_moves_without_what_it_has_lost() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -308,7 +308,7 @@ fn a_partition_moves_without_what_it_has_lost() {
     assert_eq!(errors, (0..5).map(lost).collect::<Vec<_>>());
 }
 
-/// A deletion may have left it, or an operator put it there.
+/// Such a directory can be left over from a topic deletion or restored by an operator.
 #[test]
 fn the_directory_of_an_earlier_topic_of_that_name_is_not_taken_for_the_newer_one() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -327,7 +327,7 @@ fn the_directory_of_an_earlier_topic_of_that_name_is_not_taken_for_the_newer_one
     );
     world.put_file(node, &segment, b"other records");
     assert_all_is_there(&start(), 5);
-    assert!(world.file_content(node, &segment).is_some(), "it is left alone");
+    assert!(world.file_content(node, &segment).is_some(), "the earlier topic's segment must be kept");
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one() {
     put_in_all(&broker, 0..5);
     broker.stop();
     let paths = world.files(node).into_iter().filter(|(path, _)| path.to_string_lossy().starts_with("/two/t-"));
-    let left: Vec<_> = paths.map(|(path, _)| (world.file_content(node, &path).expect("it is listed"), path)).collect();
+    let left: Vec<_> = paths.map(|(path, _)| (world.file_content(node, &path).expect("the file exists"), path)).collect();
     let broker = start(1);
     world.run_for(Duration::from_secs(10));
     put_in_all(&broker, 5..10);
@@ -348,7 +348,7 @@ fn a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one() {
     assert_all_is_there(&start(0), 10);
 }
 
-/// A start that missed a partition's directory may have given it a new one on another disk.
+/// A startup that did not find a partition's directory may have created a second one on another disk.
 #[test]
 fn of_two_directories_none_is_removed_that_has_the_only_copy_of_a_segment() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -361,9 +361,9 @@ fn of_two_directories_none_is_removed_that_has_the_only_copy_of_a_segment() {
     let path = |dir: &str, name: &str| Path::new(dir).join("t-0").join(name);
     let first = "00000000000000000000.log";
     for name in ["partition.metadata", first] {
-        world.put_file(node, &path(there, name), &world.file_content(node, &path(here, name)).expect("it is there"));
+        world.put_file(node, &path(there, name), &world.file_content(node, &path(here, name)).expect("the file exists"));
     }
-    world.lose_file(node, &path(here, first)).expect("it is there");
+    world.lose_file(node, &path(here, first)).expect("the file exists");
     let broker = start();
     world.run_for(Duration::from_secs(10));
     assert!(world.file_content(node, &path(there, first)).is_some());
@@ -382,7 +382,7 @@ fn an_operators_copy_of_a_partition_is_neither_taken_for_it_nor_removed_with_it(
         world.files(node).into_iter().filter(|(path, _)| path.parent().is_some_and(|dir| dir.ends_with("t-0")));
     let mut dated = Vec::new();
     for (path, _) in originals {
-        let content = world.file_content(node, &path).expect("it is listed");
+        let content = world.file_content(node, &path).expect("the file exists");
         let [by_name, by_date] = ["/one/backup-0", "/one/t-0.backup-20261225"]
             .map(|dir| Path::new(dir).join(path.file_name().expect("a name")));
         [&by_name, &by_date].into_iter().for_each(|copy| world.put_file(node, copy, &content));
@@ -421,7 +421,7 @@ fn moves_of_two_cores_do_not_fill_a_disk_that_has_room_for_one() {
         most = most.max(used().saturating_sub(before));
         false
     });
-    assert!((50_000_000..80_000_000).contains(&most), "{most} bytes were taken");
+    assert!((50_000_000..80_000_000).contains(&most), "the moves used {most} bytes");
     assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [60, 60]);
 }
 

@@ -1,4 +1,4 @@
-//! What goes: records that a client gives up, and topics.
+//! Tests of DeleteRecords and topic deletion.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,11 +29,11 @@ fn records_are_given_up_for_good() {
         let parts = vec![(broker.id(0), offset)];
         match broker.ask(Request::DeleteRecords(DeleteRecords { deadline, parts })) {
             Reply::DeleteRecords(deleted) => (deleted[0].error, deleted[0].low_watermark),
-            other => panic!("not the answer: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     };
     assert_eq!(delete(&broker, 4), (ErrorCode::None, 4));
-    assert_eq!(delete(&broker, 2), (ErrorCode::None, 4), "a start does not go back");
+    assert_eq!(delete(&broker, 2), (ErrorCode::None, 4), "the log start offset must not decrease");
     assert_eq!(delete(&broker, 11), (ErrorCode::OffsetOutOfRange, -1));
 
     world.crash(node, CrashKind::PowerLoss);
@@ -58,19 +58,19 @@ fn a_deleted_topic_is_gone_at_once_and_its_name_free() {
     let waiter = broker.core.request(0, wait);
 
     broker.delete_topic();
-    assert!(broker.core.io().now() < deadline, "nobody waits for it any more");
+    assert!(broker.core.io().now() < deadline, "topic deletion must not wait for the pending fetch");
     assert!(matches!(broker.block_on(|_| waiter), Some(Reply::Await)));
     let part = || ProducePart { id: old, records: batch(0, b"late"), guard: None };
     assert_eq!(broker.append(-1, vec![part()])[0].error, ErrorCode::NotLeaderOrFollower);
 
     broker.make_topic(1, &[]);
     assert_ne!(broker.id(0), old);
-    assert_eq!(broker.offset_at(0, -1, false).offset, 0, "the new one is empty");
+    assert_eq!(broker.offset_at(0, -1, false).offset, 0, "the recreated topic must be empty");
     fill(&broker, 3);
     world.crash(node, CrashKind::PowerLoss);
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 1, &[]);
     assert_eq!(broker.offset_at(0, -1, false).offset, 3);
     world.run_for(Duration::from_secs(5));
     let left = world.files(node).into_iter().filter(|(path, _)| path.to_string_lossy().contains("delete"));
-    assert_eq!(left.count(), 0, "its files are gone");
+    assert_eq!(left.count(), 0, "the deleted topic's files must be removed");
 }

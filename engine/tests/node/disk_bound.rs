@@ -1,4 +1,5 @@
-//! `--max-disk`: the oldest records of all partitions go first, and where none may go produce is refused until some do.
+//! Tests of `--max-disk`: the oldest records across all partitions are deleted first, and produce requests are rejected
+//! while nothing can be deleted.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -26,7 +27,7 @@ fn broker() -> Broker {
 }
 
 impl Broker {
-    /// Appends 10 kB whose record is of the time `number` seconds.
+    /// Appends a 10 kB record with a timestamp of `number` seconds.
     fn put_in(&self, id: PartitionId, number: i64) -> ErrorCode {
         let mut batch = BatchBuilder::new();
         batch.append(number * 1000, Some(number.to_string().as_bytes()), Some(&[1; 10_000]), &[]);
@@ -37,7 +38,7 @@ impl Broker {
         (0..self.core.shards())
             .map(|shard| {
                 let sizes = self.block_on(move |core| async move { core.request(shard, Request::LogSizes).await });
-                let Some(Reply::LogSizes(sizes)) = sizes else { panic!("answers its request") };
+                let Some(Reply::LogSizes(sizes)) = sizes else { panic!("unexpected reply type") };
                 sizes.iter().map(|size| size.bytes).sum::<u64>()
             })
             .sum()
@@ -47,7 +48,7 @@ impl Broker {
 #[test]
 fn the_oldest_records_of_all_partitions_go_first() {
     let broker = broker();
-    // What the first partitions have is older than anything in the others.
+    // Lower-numbered partitions get the older records.
     for number in 0..400 {
         let partition = (number / 100) as i32;
         assert_eq!(broker.put_in(broker.id(partition), number), ErrorCode::None, "at {number}");
@@ -57,13 +58,13 @@ fn the_oldest_records_of_all_partitions_go_first() {
     let size = broker.log_sizes();
     let low_water = (JOURNAL_BYTES + MOST_RECORD_BYTES) / 100 * 90 - JOURNAL_BYTES;
     assert!(size <= low_water + 50_000, "{size} bytes are left");
-    assert!(size > low_water / 2, "no more goes than has to: {size} are left");
+    assert!(size > low_water / 2, "too much was deleted: {size} bytes remain");
     let starts: Vec<i64> = (0..4).map(|partition| broker.offset_at(partition, -2, false).offset).collect();
-    assert!(starts[0] >= 90 && starts[1] >= 90, "the oldest are gone: {starts:?}");
-    assert!(starts[3] == 0 || starts[2] >= 90, "and the newest are there: {starts:?}");
+    assert!(starts[0] >= 90 && starts[1] >= 90, "the oldest records must be deleted: {starts:?}");
+    assert!(starts[3] == 0 || starts[2] >= 90, "the newest records must be kept: {starts:?}");
 }
 
-/// Whoever writes faster than old segments go waits for them.
+/// A producer that outpaces segment deletion must wait for it.
 #[test]
 fn no_more_is_ever_kept_than_may_be() {
     let broker = broker();
@@ -86,11 +87,11 @@ fn no_more_is_ever_kept_than_may_be() {
         }
     }
     assert!(most <= MOST_RECORD_BYTES, "{most} bytes were kept");
-    assert!(most > MOST_RECORD_BYTES / 2, "there is room for more: {most}");
-    assert!(least > MOST_RECORD_BYTES / 3, "no more goes than has to: {least} bytes were left");
+    assert!(most > MOST_RECORD_BYTES / 2, "peak usage of {most} bytes is far below the limit");
+    assert!(least > MOST_RECORD_BYTES / 3, "too much was deleted: {least} bytes remained");
 }
 
-/// Others have files there too.
+/// Other programs also use space on the disk.
 #[test]
 fn old_records_go_where_the_disk_has_less_than_the_bound_and_only_for_new_ones() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -107,10 +108,10 @@ fn old_records_go_where_the_disk_has_less_than_the_bound_and_only_for_new_ones()
     put(0..200);
     world.fill_disk(node, 0);
     world.run_for(Duration::from_secs(60));
-    assert_eq!(broker.offset_at(0, -2, false).offset, 0, "nobody needs the room");
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0, "records must be kept while no producer needs space");
     world.fill_disk(node, 4_000_000);
     put(200..1200);
-    assert!(broker.offset_at(0, -2, false).offset > 0, "the oldest are gone");
+    assert!(broker.offset_at(0, -2, false).offset > 0, "the oldest records must be deleted");
 }
 
 #[test]
@@ -119,21 +120,21 @@ fn where_nothing_may_go_produce_is_refused_until_there_is_room() {
     let configs = vec![("cleanup.policy".to_owned(), Some("compact".to_owned()))];
     let topic = NewTopic { name: "kept".into(), partitions: 1, replication_factor: 1, configs, ..NewTopic::default() };
     broker.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
-    let topic_id = broker.core.image().topic("kept").expect("it was made").id;
+    let topic_id = broker.core.image().topic("kept").expect("the topic exists").id;
     let kept = PartitionId { topic_id, partition: 0 };
     let mut taken = 0;
     while broker.put_in(kept, taken) == ErrorCode::None {
         taken += 1;
         broker.world.run_for(Duration::from_millis(100));
-        assert!(taken < 400, "there is a bound");
+        assert!(taken < 400, "the disk limit must be enforced");
     }
-    assert!(taken >= 90, "all that there may be was taken: {taken}");
-    assert_ne!(broker.put_in(broker.id(0), 0), ErrorCode::None, "nobody may write");
+    assert!(taken >= 90, "only {taken} batches were accepted");
+    assert_ne!(broker.put_in(broker.id(0), 0), ErrorCode::None, "appends to other topics must be rejected too");
     assert!(broker.core.shards() > owner(kept, broker.core.shards()));
     broker.control(ControllerRequest::DeleteTopics(vec![TopicName {
         name: Some("kept".into()),
         ..TopicName::default()
     }]));
     broker.world.run_for(Duration::from_secs(5));
-    assert_eq!(broker.put_in(broker.id(0), 0), ErrorCode::None, "there is room again");
+    assert_eq!(broker.put_in(broker.id(0), 0), ErrorCode::None, "appends must resume once space is free");
 }

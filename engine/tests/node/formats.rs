@@ -1,8 +1,8 @@
-//! Data directories of each version of the formats: every later version opens them, and finds what was written.
+//! Tests that data directories of every on-disk format version can still be opened and read.
 //!
-//! `engine/tests/fixtures` keeps what a node of that version left, after a clean stop and after a kill: its files without
-//! their last zeros, and beside them `EXPECTED`, with the files' lengths and what readers must be shown. When a format
-//! changes, `FORMAT=3 cargo test -p corelog-engine --test node formats` writes those of the new one.
+//! `engine/tests/fixtures` holds each version's files after a clean stop, a kill and a compaction, with trailing zeros
+//! removed. Each fixture's `EXPECTED` file lists the original lengths and the expected records. After a format change,
+//! `FORMAT=3 cargo test -p corelog-engine --test node formats` writes the fixtures for the new version.
 
 #![expect(clippy::disallowed_methods, reason = "fixtures are files of the repository")]
 
@@ -22,33 +22,33 @@ fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
 }
 
-/// Keeps what a node has left.
+/// Saves a node's files and expected records as a fixture.
 fn keep(directory: &Path, left: &Left) {
     let mut expected = String::new();
     for (path, content) in &left.files {
-        let path = path.strip_prefix("/data").expect("all is in the data directory");
+        let path = path.strip_prefix("/data").expect("all files are in the data directory");
         let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let kept = directory.join(path);
-        fs::create_dir_all(kept.parent().expect("it is in a directory")).expect("a directory");
+        fs::create_dir_all(kept.parent().expect("the path has a parent")).expect("a directory");
         fs::write(kept, &content[..used]).expect("a file");
-        writeln!(expected, "file {} {}", content.len(), path.display()).expect("memory");
+        writeln!(expected, "file {} {}", content.len(), path.display()).expect("writing to a String cannot fail");
     }
     for (partition, known) in left.partitions.iter().enumerate() {
         for (base_offset, (crc, end)) in &known.batches {
-            writeln!(expected, "batch {partition} {base_offset} {end} {crc}").expect("memory");
+            writeln!(expected, "batch {partition} {base_offset} {end} {crc}").expect("writing to a String cannot fail");
         }
         for (offset, value) in &known.committed {
-            writeln!(expected, "committed {partition} {offset} {value}").expect("memory");
+            writeln!(expected, "committed {partition} {offset} {value}").expect("writing to a String cannot fail");
         }
-        writeln!(expected, "end {partition} {}", known.end).expect("memory");
+        writeln!(expected, "end {partition} {}", known.end).expect("writing to a String cannot fail");
     }
     fs::write(directory.join(EXPECTED), expected).expect("a file");
 }
 
-/// Reads what a node had left.
+/// Loads a fixture.
 fn kept(directory: &Path) -> Left {
     let mut left = Left { files: BTreeMap::new(), older: BTreeMap::new(), partitions: Vec::new() };
-    let expected = fs::read_to_string(directory.join(EXPECTED)).expect("it says what it holds");
+    let expected = fs::read_to_string(directory.join(EXPECTED)).expect("the fixture has an EXPECTED file");
     for line in expected.lines() {
         let words: Vec<_> = line.split(' ').collect();
         let number = |at: usize| words[at].parse::<i64>().expect("a number");
@@ -81,7 +81,7 @@ fn directories_of_every_format_open() {
         keep(&fixtures().join(format!("{format}-compacted")), &compacted(left(1, true, 3_000)));
     }
     let mut identities = Vec::new();
-    for directory in fs::read_dir(fixtures()).expect("there are some") {
+    for directory in fs::read_dir(fixtures()).expect("the fixtures directory exists") {
         let directory = directory.expect("a directory").path();
         let left = kept(&directory);
         let world = World::new(2, Faults::none());
@@ -100,5 +100,5 @@ fn directories_of_every_format_open() {
         identities.push(left.files[Path::new("/data/@lock")].clone());
     }
     let today = left(1, true, 300).files[Path::new("/data/@lock")].clone();
-    assert!(identities.contains(&today), "there is a directory of the format that is written today");
+    assert!(identities.contains(&today), "the current format must have a fixture");
 }

@@ -1,4 +1,4 @@
-//! A full disk refuses produce alone, and gets room by retention.
+//! Tests that a full disk rejects only produce requests, and that retention frees space.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -40,7 +40,7 @@ fn start_with(
 }
 
 impl Broker {
-    /// Appends 10 kB whose record is of the time `number` seconds.
+    /// Appends a 10 kB record with a timestamp of `number` seconds.
     fn put_at(&self, partition: i32, number: i64) -> ErrorCode {
         let mut batch = BatchBuilder::new();
         batch.append(number * 1000, None, Some(&[1; 10_000]), &[]);
@@ -48,7 +48,7 @@ impl Broker {
     }
 }
 
-/// The disk is full, and stays so until the broker gives something up.
+/// Fills the disk and checks that appends fail until retention deletes segments.
 fn retention_makes_room(is_restarted: bool, producers: i64) {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
@@ -66,7 +66,7 @@ fn retention_makes_room(is_restarted: bool, producers: i64) {
     world.fill_disk(node, 0);
     while broker.put_at((number % 3) as i32, number) == ErrorCode::None {
         number += 1;
-        assert!(number < 1000, "a full disk refuses produce");
+        assert!(number < 1000, "a full disk must reject appends");
     }
     if is_restarted {
         drop(broker);
@@ -74,11 +74,11 @@ fn retention_makes_room(is_restarted: bool, producers: i64) {
         broker = start_with(world.clone(), node, 1, 1 << 20, 256 << 20);
     }
     world.run_for(Duration::from_secs(10));
-    assert_ne!(broker.put_at(0, number), ErrorCode::None, "nothing has made room");
+    assert_ne!(broker.put_at(0, number), ErrorCode::None, "appends must fail until space is freed");
     broker.set_topic_config("retention.bytes", "100000");
     world.run_for(Duration::from_secs(30));
     for partition in 0..PARTITIONS {
-        assert_eq!(broker.put_at(partition, number), ErrorCode::None, "there is room again");
+        assert_eq!(broker.put_at(partition, number), ErrorCode::None, "appends must resume once space is free");
     }
 }
 
@@ -92,7 +92,7 @@ fn retention_makes_room_on_a_disk_that_was_full_at_the_start() {
     retention_makes_room(true, 0);
 }
 
-/// A checkpoint has some 200 bytes of each producer, twice.
+/// A checkpoint stores about 200 bytes per producer, in two copies.
 #[test]
 fn retention_makes_room_on_a_full_disk_where_checkpoints_are_large() {
     for is_restarted in [false, true] {
@@ -100,7 +100,7 @@ fn retention_makes_room_on_a_full_disk_where_checkpoints_are_large() {
     }
 }
 
-/// What the logs of sixteen cores have in no segment yet, one core has to write anew: more than it has kept room for.
+/// One core must rewrite the undrained records of sixteen cores, which exceed its own reserved space.
 #[test]
 fn a_broker_with_a_full_disk_starts_with_fewer_cores() {
     const PARTITIONS: i32 = 160;
@@ -123,13 +123,13 @@ fn a_broker_with_a_full_disk_starts_with_fewer_cores() {
     assert!((0..PARTITIONS).all(|partition| broker.offset_at(partition, -1, false).offset == 1));
 }
 
-/// The next start's room, in bytes, as each core keeps it.
+/// Returns the bytes that each core has reserved for the next startup.
 fn reserves(world: &World, node: engine::io::sim::NodeId) -> Vec<u64> {
     let files = world.files(node);
     files.into_iter().filter(|(path, _)| path.ends_with("reserve")).map(|(_, len)| len).collect()
 }
 
-/// A core that there was not before has a journal that begins with them.
+/// Each interrupted startup begins a journal for the added core. Those files must not accumulate.
 #[test]
 fn starts_that_are_killed_leave_no_more_each_time() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -174,13 +174,13 @@ fn each_core_has_the_next_starts_room_after_one_on_a_full_disk() {
         let mut number = 0;
         while broker.put_at((number % 3) as i32, number) == ErrorCode::None {
             number += 1;
-            assert!(number < 1000, "a full disk refuses produce");
+            assert!(number < 1000, "a full disk must reject appends");
         }
         for start_number in 0..3 {
             drop(broker);
             world.crash(node, CrashKind::Kill);
             broker = start(world.clone(), node, 2, 8 << 20);
-            // A journal may have a file more than when the disk ran full, and a checkpoint a few blocks.
+            // Since the disk filled, a journal may have grown by one file and a checkpoint by a few blocks.
             let lacks = whole.iter().zip(reserves(&world, node)).map(|(whole, left)| whole - left).max();
             assert!(lacks < Some(3 << 19), "seed {seed}, start {start_number}: {lacks:?}");
         }
@@ -200,12 +200,12 @@ impl Broker {
         let request = coordinator::Request::Group(GroupRequest::Commit { request, version: 9 });
         let group = group.to_owned();
         let reply = self.block_on(|core| async move { ask(&core, Kind::Group, &group, request).await });
-        match reply.expect("a running node answers") {
+        match reply.expect("a running node replies") {
             coordinator::Reply::Group(GroupReply::Commit(response)) => {
                 ErrorCode::from_code(response.topics[0].partitions[0].error_code).expect("a known error")
             }
             coordinator::Reply::Refused(error) => error,
-            other => panic!("not the answer: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 }
@@ -244,7 +244,7 @@ fn groups_go_on_committing_on_a_full_disk() {
 
 const DISKS: [&str; 2] = ["/one", "/two"];
 
-/// A broker of two cores with a data directory on each of two disks, which have so many bytes.
+/// Starts a two-core broker with a data directory on each of two disks.
 fn start_on_two_disks(world: &Rc<World>, node: engine::io::sim::NodeId) -> Broker {
     let data_dirs = DISKS.map(Into::into).to_vec();
     let config = NodeConfig { data_dirs, journal_bytes: 32 << 20, ..TestNode::config(2) };
@@ -260,7 +260,7 @@ impl Broker {
         let mut ids = [Vec::new(), Vec::new()];
         for shard in 0..self.core.shards() {
             let sizes = self.block_on(move |core| async move { core.request(shard, Request::LogSizes).await });
-            let Some(Reply::LogSizes(sizes)) = sizes else { panic!("answers its request") };
+            let Some(Reply::LogSizes(sizes)) = sizes else { panic!("unexpected reply type") };
             let of_topic = sizes.iter().filter(|size| size.id.topic_id == self.id(0).topic_id);
             of_topic.for_each(|size| ids[size.data_dir].push(size.id));
         }
@@ -288,14 +288,14 @@ fn producers_fill_no_disk_of_several_to_its_end() {
         DISKS.iter().for_each(|disk| world.mount_disk(node, Path::new(disk), disk_bytes));
         let mut broker = start_on_two_disks(&world, node);
         let [others, ids] = broker.by_disk();
-        assert_eq!((others.len(), ids.len()), (4, 4), "they are spread");
+        assert_eq!((others.len(), ids.len()), (4, 4), "partitions must be spread evenly");
         let taken = (0..).take_while(|at| broker.put_large(ids[at % 4]) == ErrorCode::None).count();
         assert!((200..750).contains(&taken), "{taken} batches fill a disk");
         let left = broker.left_on(DISKS[1]);
-        assert!(left > disk_bytes / 100, "{left} bytes are left to the broker itself");
+        assert!(left > disk_bytes / 100, "only {left} bytes remain for the broker's own writes");
         for round in 0..3 {
             for at in 0..20 {
-                assert_eq!(broker.put_large(others[at % 4]), ErrorCode::None, "the other disk has room");
+                assert_eq!(broker.put_large(others[at % 4]), ErrorCode::None, "the other disk must still accept appends");
             }
             for number in 0..2000 {
                 assert_eq!(
@@ -312,7 +312,7 @@ fn producers_fill_no_disk_of_several_to_its_end() {
     }
 }
 
-/// What lacks room there keeps no checkpoint from being written, for the journal would fill.
+/// Partitions on the full disk must not block checkpoints, or the journal would fill up.
 #[test]
 fn a_disk_that_others_fill_holds_up_only_the_partitions_there() {
     for seed in 0..4 {
@@ -321,28 +321,28 @@ fn a_disk_that_others_fill_holds_up_only_the_partitions_there() {
         DISKS.iter().for_each(|disk| world.mount_disk(node, Path::new(disk), 1 << 40));
         let broker = start_on_two_disks(&world, node);
         let [others, ids] = broker.by_disk();
-        // Their core's journal is on the other disk.
+        // Use partitions of core 0, whose journal is on the disk that stays writable.
         let is_free = |id: &&PartitionId| owner(**id, 2) == 0;
         let (others, ids): (Vec<_>, Vec<_>) =
             (others.iter().filter(is_free).collect(), ids.iter().filter(is_free).collect());
-        // In segments whose indexes no checkpoint has written yet.
+        // Create segments whose indexes no checkpoint has written yet.
         (0..4).for_each(|at| assert_eq!(broker.put_large(*ids[at % ids.len()]), ErrorCode::None));
         world.run_for(Duration::from_secs(1));
         world.fill_disk_at(node, Path::new(DISKS[1]), 0);
         let taken = (0..200).take_while(|at| broker.put_large(*ids[at % ids.len()]) == ErrorCode::None).count();
         assert!(taken < 200, "the disk is full");
-        // Many times what the journal has room for.
+        // Write many times the journal's capacity.
         for number in 0..400 {
             let told = broker.put_large(*others[number % others.len()]);
             assert_eq!(told, ErrorCode::None, "seed {seed}, batch {number}");
         }
         world.fill_disk_at(node, Path::new(DISKS[1]), 1 << 30);
         world.run_for(Duration::from_secs(10));
-        assert_eq!(broker.put_large(*ids[0]), ErrorCode::None, "there is room again");
+        assert_eq!(broker.put_large(*ids[0]), ErrorCode::None, "appends must resume once space is free");
     }
 }
 
-/// Who writes to a full disk would hold up those who write to the other, for as long as they may wait.
+/// Appends waiting on a full disk must not block appends to another disk until they time out.
 #[test]
 fn who_waits_for_room_on_one_disk_holds_up_nobody_on_another() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -351,7 +351,7 @@ fn who_waits_for_room_on_one_disk_holds_up_nobody_on_another() {
     let broker = start_on_two_disks(&world, node);
     let [others, ids] = broker.by_disk();
     while broker.put_large(ids[0]) == ErrorCode::None {}
-    let of_core = |ids: &[PartitionId]| *ids.iter().find(|id| owner(**id, 2) == 0).expect("cores have some of each");
+    let of_core = |ids: &[PartitionId]| *ids.iter().find(|id| owner(**id, 2) == 0).expect("core 0 has a partition on each disk");
     let (other, full) = (of_core(&others), of_core(&ids));
     let began = world.now();
     for _ in 0..20 {

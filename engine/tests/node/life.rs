@@ -1,11 +1,16 @@
-//! The life of logs against a plain list of what was appended: appends, reads at every offset, retention, compaction, records
-//! given up, ends cut off, moves to other disks, and crashes, over many partitions at once.
+//! Checks many partitions against a reference model under appends, reads, retention, compaction, DeleteRecords,
+//! truncation, log directory moves and crashes.
 //!
-//! A list knows when each batch was sent and how large it is. So it knows which batches a log must still have: those that
-//! are neither too old nor more than `retention.bytes` from the end. What it has is to be what was sent, in its order; a start
-//! that anybody has seen never goes back; and when all is quiet what is too old is gone, its files too. Producers go on where
-//! the list ends, and what they send again is known: a log that was cut remembers them as of its new end. What a compacted log
-//! lacks was superseded by a record that is still in the list, or is a tombstone that had its time; no deleted key comes back.
+//! The model records each batch's send time and size, so it knows which batches retention must keep. The invariants
+//! are:
+//!
+//! - A log holds the batches that were sent, in order.
+//! - An observed log start offset never decreases.
+//! - Once the node is idle, expired batches and their files are deleted.
+//! - Producers continue their sequences and retries are deduplicated. Truncation rolls producer state back to the new
+//!   log end.
+//! - A record missing from a compacted log was superseded by one still in the model, or is an expired tombstone.
+//!   Deleted keys never reappear.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,12 +34,12 @@ use crate::chance::Chance;
 use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 50;
-/// Clients, each with partitions of its own.
+/// Number of clients. Each partition is used by exactly one client.
 const CLIENTS: i32 = 10;
-/// Seeds of a run, of eight crashes each.
+/// Default number of seeds. Each seed crashes the node eight times.
 const SEEDS: u64 = 130;
 
-/// How long tombstones are to be seen.
+/// The topic's `delete.retention.ms`: how long tombstones must stay visible.
 const DELETE_RETENTION_MS: i64 = 300;
 
 /// A record's key, and its value's checksum unless it is a tombstone.
@@ -62,14 +67,14 @@ struct Sent {
     keyed: Vec<Keyed>,
 }
 
-/// What was asked for and not answered: it may have happened.
+/// A request that got no response and may or may not have taken effect.
 #[derive(Debug, Clone, PartialEq)]
 enum Unanswered {
     Append(Sent, Bytes),
     Cut(i64),
 }
 
-/// A producer's last batch as of an offset.
+/// A producer's batch, kept for retries and sequence tracking.
 #[derive(Debug, Clone)]
 struct Produced {
     base_offset: i64,
@@ -78,22 +83,22 @@ struct Produced {
     bytes: Bytes,
 }
 
-/// What a partition must hold.
+/// The expected contents of a partition.
 #[derive(Default)]
 struct Partition {
-    /// By base offset.
+    /// Batches by base offset.
     batches: BTreeMap<i64, Sent>,
     unanswered: Option<Unanswered>,
     /// Each producer's batches, oldest first.
     producers: BTreeMap<i64, Vec<Produced>>,
     end_offset: i64,
-    /// Where a client has asked the log to begin.
+    /// Offset below which records may have been deleted, by DeleteRecords or by retention before a truncation.
     given_up: i64,
-    /// The latest start that anybody has seen.
+    /// The highest log start offset observed.
     start: i64,
 }
 
-/// The topic's rules; negative for none.
+/// The topic's cleanup settings. A negative `ms` or `bytes` means no limit.
 #[derive(Clone, Copy)]
 struct Rules {
     ms: i64,
@@ -102,7 +107,7 @@ struct Rules {
 }
 
 impl Partition {
-    /// The latest offset at which the log may begin at that time.
+    /// Returns the highest log start offset allowed at `now_ms`.
     fn latest_start(&self, rules: Rules, now_ms: i64) -> i64 {
         let (mut bytes, mut start) = (0, self.end_offset);
         for (base_offset, batch) in self.batches.iter().rev() {
@@ -117,24 +122,24 @@ impl Partition {
         start.max(self.given_up)
     }
 
-    /// Somebody sees that the log begins there.
+    /// Validates and records an observed log start offset.
     fn see_start(&mut self, start: i64, rules: Rules, now_ms: i64) {
-        assert!(start >= self.start, "a start has gone back from {} to {start}", self.start);
+        assert!(start >= self.start, "the log start offset moved back from {} to {start}", self.start);
         let latest = self.latest_start(rules, now_ms);
-        assert!(start <= latest, "the log begins at {start}, and must have all from {latest} on");
+        assert!(start <= latest, "the log starts at {start}, but records from {latest} onwards must be retained");
         self.start = start;
         self.batches =
             self.batches.split_off(&self.batches.range(..=start).next_back().map_or(start, |(base, _)| *base));
     }
 
-    /// What was sent last turns out to be there, or not.
+    /// Uses the observed log end offset to decide whether the in-doubt request took effect.
     fn settle(&mut self, end_offset: i64, rules: Rules, now_ms: i64) {
         match self.unanswered.take() {
             Some(Unanswered::Append(sent, bytes)) if end_offset > self.end_offset => self.append(sent, bytes),
             Some(Unanswered::Cut(at)) if end_offset < self.end_offset => self.cut(at, rules, now_ms),
             _ => {}
         }
-        assert_eq!(self.end_offset, end_offset, "the log ends where it must");
+        assert_eq!(self.end_offset, end_offset, "the log end offset must match the model");
     }
 
     fn append(&mut self, sent: Sent, bytes: Bytes) {
@@ -159,7 +164,7 @@ impl Partition {
         all.filter(move |(offset, ..)| *offset >= from)
     }
 
-    /// Judges what was read of a compacted log at `from`; gives the records, and where to go on.
+    /// Validates a read of a compacted log at `from`. Returns the records and the next offset to read.
     fn see_compacted(&self, from: i64, bytes: &[u8], now_ms: i64) -> (BTreeMap<i64, Keyed>, i64) {
         let (mut found, mut next) = (BTreeMap::new(), self.end_offset);
         for batch in batches(bytes).map(|batch| batch.expect("whole batches")) {
@@ -176,9 +181,9 @@ impl Partition {
         (found, next)
     }
 
-    /// The log ends at this offset, where a batch began.
+    /// Truncates the model to `at`, which must be a batch boundary.
     fn cut(&mut self, at: i64, rules: Rules, now_ms: i64) {
-        // What the rules gave up while there was more behind it stays so.
+        // Records that retention could delete before the truncation may stay deleted.
         self.given_up = self.latest_start(rules, now_ms).min(at);
         drop(self.batches.split_off(&at));
         self.producers.values_mut().for_each(|batches| batches.retain(|batch| batch.end_offset <= at));
@@ -186,7 +191,7 @@ impl Partition {
     }
 }
 
-/// What all lives share.
+/// Test state that persists across node restarts.
 struct Story {
     has_faults: bool,
     rules: Rules,
@@ -194,7 +199,7 @@ struct Story {
     operations: Cell<u64>,
 }
 
-/// A client of some partitions in one life.
+/// A client that works on its own partitions until the node's next crash.
 struct Client {
     io: Io,
     core: Core,
@@ -212,7 +217,7 @@ impl Client {
         self.core.request(owner(id, self.core.shards()), request).await
     }
 
-    /// Goes on until the node ends, or cannot any more.
+    /// Runs random operations until the node stops or an operation fails.
     async fn live(mut self, number: i32) {
         let own: Vec<i32> = (0..PARTITIONS).filter(|partition| partition % CLIENTS == number).collect();
         for partition in &own {
@@ -227,7 +232,7 @@ impl Client {
                 10..18 => self.read(partition).await,
                 18 => self.delete_records(partition).await,
                 19 | 20 => self.truncate(partition).await,
-                // A disk that takes no notes of producers may cost what is known of them.
+                // Producer state may be lost if disk faults prevent it from being written.
                 21 if !self.story.has_faults => self.send_again(partition).await,
                 22 => self.move_log(partition).await,
                 _ => {
@@ -248,7 +253,7 @@ impl Client {
         assert_eq!(part.error, ErrorCode::OffsetOutOfRange);
         let start = self.story.partitions.borrow().get(&partition).map_or(0, |known| known.start);
         let mut offset = start;
-        // The log may begin later by now, and then says so nowhere but where it can be read.
+        // The log start offset may have advanced. Only a successful read reports it.
         let part = loop {
             let part = self.read_at(partition, offset).await?;
             match part.error {
@@ -265,20 +270,20 @@ impl Client {
         Some(())
     }
 
-    /// Where else the log may begin: after the batch that holds `offset`.
+    /// Returns the next candidate for the log start offset: the end of the batch that contains `offset`.
     fn next_offset(&self, partition: i32, offset: i64) -> Option<i64> {
         let partitions = self.story.partitions.borrow();
         let known = partitions.get(&partition)?;
         let next = known.batches.range(offset + 1..).next().map(|(base, _)| *base);
         let next = next.unwrap_or(if offset < known.end_offset { known.end_offset } else { offset + 1 });
-        assert!(next <= known.end_offset + 1_000, "the log must begin somewhere");
+        assert!(next <= known.end_offset + 1_000, "no readable offset was found");
         Some(next)
     }
 
     async fn append(&mut self, partition: i32) -> Option<()> {
         let id = self.id(partition)?;
         let records = if self.chance.below(10) == 0 { 1 + self.chance.below(500) } else { 1 + self.chance.below(5) };
-        // Clocks of clients are as they are.
+        // Client clocks may be wrong.
         let clock = match self.chance.below(20) {
             0 => self.io.wall_clock_ms() + 3_000_000,
             1 => 7,
@@ -290,7 +295,7 @@ impl Client {
         for _ in 0..records {
             let value = vec![self.chance.below(256) as u8; self.chance.below(60) as usize];
             if self.story.rules.compacts {
-                // Large batches have more keys between them than one pass has memory for.
+                // Large batches together have more keys than one compaction pass can track.
                 let key = (self.chance.below(8 * records) as u16).to_be_bytes();
                 batch.append(clock, Some(&key), Some(&value[..]).filter(|_| self.chance.below(6) > 0), &[]);
             } else {
@@ -308,19 +313,19 @@ impl Client {
         let base_offset = self.produce(id, bytes).await?;
         let mut partitions = self.story.partitions.borrow_mut();
         let known = partitions.get_mut(&partition)?;
-        assert_eq!(base_offset, known.end_offset, "{partition}: offsets have no gap");
-        let Some(Unanswered::Append(sent, bytes)) = known.unanswered.take() else { panic!("it was noted") };
+        assert_eq!(base_offset, known.end_offset, "partition {partition}: offsets must be contiguous");
+        let Some(Unanswered::Append(sent, bytes)) = known.unanswered.take() else { panic!("the append was recorded as in doubt") };
         known.append(sent, bytes);
         Some(())
     }
 
-    /// Gives where the batch stands; `None` if nobody can say.
+    /// Produces a batch. Returns its base offset, or `None` if the outcome is unknown.
     async fn produce(&self, id: PartitionId, records: Bytes) -> Option<i64> {
         let deadline = self.io.now() + Duration::from_secs(30);
         let parts = vec![ProducePart { id, records, guard: None }];
         let request = Request::Produce(Produce { acks: -1, version: 12, origin: (0, 0), deadline, parts });
         let Some(Reply::Produce(results)) = self.ask(id, request).await else { return None };
-        assert_ne!(results[0].error, ErrorCode::OutOfOrderSequenceNumber, "{id}: it follows the last one");
+        assert_ne!(results[0].error, ErrorCode::OutOfOrderSequenceNumber, "{id}: the next sequence number must be accepted");
         (results[0].error == ErrorCode::None).then_some(results[0].base_offset)
     }
 
@@ -334,17 +339,17 @@ impl Client {
         };
         let Some(last) = last else { return Some(()) };
         let base_offset = self.produce(id, last.bytes).await?;
-        assert_eq!(base_offset, last.base_offset, "{partition}: producer {producer_id} is known");
+        assert_eq!(base_offset, last.base_offset, "partition {partition}: the retry of producer {producer_id} must be deduplicated");
         Some(())
     }
 
-    /// Has the log cut somewhere, as if another leader had other records.
+    /// Truncates the log at a random offset, as if it had diverged from a new leader.
     async fn truncate(&mut self, partition: i32) -> Option<()> {
         let id = self.id(partition)?;
         let (wanted, at) = {
             let mut partitions = self.story.partitions.borrow_mut();
             let known = partitions.get_mut(&partition)?;
-            // Most cuts are short.
+            // Most truncations remove only a few batches.
             let most = if self.chance.below(3) == 0 { known.batches.len() as u64 } else { 4 };
             let back = self.chance.below(most + 1) as usize;
             let Some((base, batch)) = known.batches.iter().rev().nth(back) else { return Some(()) };
@@ -360,10 +365,10 @@ impl Client {
         let known = partitions.get_mut(&partition)?;
         match ends[0] {
             Ok(end) => {
-                assert_eq!(end, at, "{partition}: cut at {wanted}");
+                assert_eq!(end, at, "partition {partition}: truncation at {wanted}");
                 known.cut(at, self.story.rules, self.io.wall_clock_ms());
             }
-            // The log begins later by now, or is compacted there.
+            // The offset is below the log start offset or in a compacted range.
             Err(ErrorCode::OffsetOutOfRange) => {}
             Err(_) => return None,
         }
@@ -371,7 +376,7 @@ impl Client {
         Some(())
     }
 
-    /// Has the log moved to any data directory, also that in which it is.
+    /// Moves the log to a random data directory, possibly its current one.
     async fn move_log(&mut self, partition: i32) -> Option<()> {
         let id = self.id(partition)?;
         let to = self.chance.below(self.data_dirs) as usize;
@@ -390,7 +395,7 @@ impl Client {
         }
     }
 
-    /// Reads at any offset that there may be.
+    /// Reads at a random offset and validates the result.
     async fn read(&mut self, partition: i32) -> Option<()> {
         let (start, end) = {
             let partitions = self.story.partitions.borrow();
@@ -404,12 +409,12 @@ impl Client {
         let known = partitions.get_mut(&partition)?;
         match part.error {
             ErrorCode::None => known.see_start(part.log_start_offset, rules, now_ms),
-            // Without a word about where: it is after this offset.
+            // The error only shows that the log starts after this offset.
             ErrorCode::OffsetOutOfRange => {
                 known.see_start(offset + 1, rules, now_ms);
                 return Some(());
             }
-            // A fault of the disk.
+            // An injected disk fault.
             error => {
                 println!("{partition} at {offset}: {error:?}");
                 return None;
@@ -420,24 +425,25 @@ impl Client {
             known.see_compacted(offset, &records, now_ms);
             return Some(());
         }
-        assert_eq!(records.is_empty(), offset == end, "{partition}: what is there is given, from {offset} to {end}");
+        assert_eq!(records.is_empty(), offset == end, "partition {partition}: a read at {offset} must be empty only at the log end {end}");
         let mut next = offset;
         for batch in batches(&records) {
             let batch = batch.expect("whole batches");
             let sent = known.batches.get(&batch.base_offset()).expect("a batch that was sent");
             assert!(batch.crc_ok() && batch.crc() == sent.crc && batch.last_offset() + 1 == sent.end_offset);
-            assert!((batch.base_offset()..sent.end_offset).contains(&next), "{partition}: no gap at {next}");
+            assert!((batch.base_offset()..sent.end_offset).contains(&next), "partition {partition}: gap at offset {next}");
             next = sent.end_offset;
         }
         Some(())
     }
 
-    /// Reads all of a compacted log that is at rest: each key ends as in the list. Gives how many records are missing.
+    /// Reads an idle compacted log and checks each key's final value. Returns the number of records that compaction
+    /// removed.
     async fn read_table(&self, partition: i32) -> usize {
-        let known = self.story.partitions.borrow_mut().remove(&partition).expect("each has a list");
+        let known = self.story.partitions.borrow_mut().remove(&partition).expect("every partition has a model");
         let (mut found, mut offset) = (Vec::new(), known.start);
         while offset < known.end_offset {
-            let part = self.read_at(partition, offset).await.expect("a running node answers");
+            let part = self.read_at(partition, offset).await.expect("a running node replies");
             assert_eq!(part.error, ErrorCode::None);
             let (records, next) = known.see_compacted(offset, &part.records.concat(), self.io.wall_clock_ms());
             found.extend(records.into_values());
@@ -476,7 +482,7 @@ impl Client {
     }
 }
 
-/// From one to three, in another order in each life; the first life may have fewer.
+/// Returns one to three data directories, rotated at each restart. The first run may use fewer.
 fn data_dirs(seed: u64, life: u64) -> Vec<PathBuf> {
     let mut dirs: Vec<PathBuf> = ["/data", "/data2", "/data3"].map(PathBuf::from).to_vec();
     dirs.truncate(if life == 0 && seed.is_multiple_of(5) { 1 } else { 1 + (seed / 2 % 3) as usize });
@@ -501,14 +507,14 @@ fn config(seed: u64, life: u64) -> NodeConfig {
     }
 }
 
-/// One seed: so many lives of a node. Gives how much its clients did.
+/// Runs one seed with `runs` crashes. Returns the number of completed client operations.
 fn live(seed: u64, lives: u64) -> u64 {
     let compacts = seed % 7 < 2;
     let (ms, bytes) =
         [(2_000, -1), (-1, 6_000), (3_000, 20_000), (-1, -1)][if compacts { 3 } else { seed % 4 } as usize];
     let rules = Rules { ms, bytes, compacts };
     let mut faults = if seed.is_multiple_of(2) { Faults::none() } else { Faults::swarm(seed, false) };
-    // The list counts time as the node does.
+    // The model uses the node's wall clock, so it must not jump.
     faults.clock_jump = 0.0;
     let world = World::new(seed, faults);
     let node = world.add_node();
@@ -544,25 +550,25 @@ fn live(seed: u64, lives: u64) -> u64 {
     world.run_for(Duration::from_secs(40));
     let last = start(lives, false);
     let core = last.ready(&world);
-    // Old enough for the rules, with what time is rounded by.
+    // Wait until all records have expired, allowing for timestamp rounding.
     world.run_for(Duration::from_secs(6));
     let client = Client { io: core.io().clone(), core, story: story.clone(), chance: Chance::new(seed), data_dirs: 1 };
     world.block_on(node, |_| async move {
         let (mut client, mut missing) = (client, 0);
         for partition in 0..PARTITIONS {
-            client.find_end(partition).await.expect("a running node answers");
+            client.find_end(partition).await.expect("a running node replies");
             for _ in 0..4 {
                 client.read(partition).await.expect("a disk that works");
             }
             missing += if rules.compacts { client.read_table(partition).await } else { 0 };
         }
-        assert!(missing > 0 || !rules.compacts || has_faults, "seed {seed}: logs are compacted");
+        assert!(missing > 0 || !rules.compacts || has_faults, "seed {seed}: compaction removed nothing");
     });
     let mut places = BTreeMap::new();
     for (path, _) in world.files(node) {
         let dir = path.parent().expect("a file is in a directory");
         let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        assert!(!name.starts_with("@moving-"), "seed {seed}: {} has arrived or not begun", path.display());
+        assert!(!name.starts_with("@moving-"), "seed {seed}: an unfinished move left {}", path.display());
         if name.starts_with("t-") {
             let place = places.entry(name).or_insert_with(|| dir.to_owned());
             assert_eq!(place, dir, "seed {seed}: a log has one directory");
@@ -571,7 +577,7 @@ fn live(seed: u64, lives: u64) -> u64 {
     for (partition, known) in &*story.partitions.borrow() {
         let left: u64 = known.batches.values().map(|batch| batch.bytes).sum();
         if rules.ms >= 0 {
-            assert_eq!(known.start, known.end_offset, "seed {seed}, {partition}: all is too old");
+            assert_eq!(known.start, known.end_offset, "seed {seed}, partition {partition}: all records must have expired");
         }
         // Segments are rolled by time, and a batch has at most 40 kB.
         assert!(
@@ -582,7 +588,7 @@ fn live(seed: u64, lives: u64) -> u64 {
     if rules.ms >= 0 {
         let is_segment = |path: &std::path::Path| path.extension().is_some_and(|extension| extension == "log");
         let left = world.files(node).into_iter().filter(|(path, _)| is_segment(path)).count();
-        assert_eq!(left, 0, "seed {seed}: the files are gone too");
+        assert_eq!(left, 0, "seed {seed}: expired segment files must be deleted");
     }
     story.operations.get()
 }
@@ -604,7 +610,7 @@ async fn make_topic(core: &Core, rules: Rules) {
     core.controller(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false }).await;
 }
 
-/// Which of so many seeds see the bug.
+/// Returns the seeds in `0..seeds` that detect `bug`.
 #[cfg(feature = "planted")]
 fn found(bug: engine::planted::Bug, seeds: u64) -> Vec<u64> {
     engine::planted::plant(Some(bug));
@@ -659,11 +665,11 @@ fn logs_are_what_was_appended_less_what_was_given_up() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(SEEDS));
     let workers = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let live_one = |seed| std::panic::catch_unwind(|| live(seed, 8)).unwrap_or_else(|_| panic!("seed {seed} is red"));
+    let live_one = |seed| std::panic::catch_unwind(|| live(seed, 8)).unwrap_or_else(|_| panic!("seed {seed} failed"));
     let live_some = |worker: usize| (first..first + seeds).skip(worker).step_by(workers).map(live_one).sum();
     let operations: u64 = std::thread::scope(|scope| {
         let running: Vec<_> = (0..workers).map(|worker| scope.spawn(move || -> u64 { live_some(worker) })).collect();
-        running.into_iter().map(|worker| worker.join().expect("its seeds are green")).sum()
+        running.into_iter().map(|worker| worker.join().expect("all of the worker's seeds pass")).sum()
     });
     println!("{operations} operations over {seeds} seeds");
     assert!(operations > if seeds < SEEDS { 1_000 * seeds } else { 1_000_000 });

@@ -1,4 +1,5 @@
-//! A node of the engine in simulation, asked without a network: what its shards answer, and what crashes leave.
+//! Simulation tests of a single engine node. They send requests directly to its shards, without a network, and check
+//! the responses and crash recovery.
 
 mod appends;
 mod broker;
@@ -26,7 +27,7 @@ mod upkeep;
 mod waiters;
 mod written;
 
-/// Each of these cases fails with its bug.
+/// Asserts that each test case fails when its bug is planted.
 #[cfg(feature = "planted")]
 fn assert_found(cases: &[(engine::planted::Bug, fn())]) {
     let is_missed = |(bug, case): &&(_, fn())| {
@@ -36,5 +37,5 @@ fn assert_found(cases: &[(engine::planted::Bug, fn())]) {
         is_missed
     };
     let missed: Vec<_> = cases.iter().filter(is_missed).map(|(bug, _)| bug).collect();
-    assert!(missed.is_empty(), "{missed:?} go unnoticed");
+    assert!(missed.is_empty(), "undetected planted bugs: {missed:?}");
 }

@@ -1,4 +1,4 @@
-//! Reads: their bounds, epochs, and offsets by time; from memory and from segments.
+//! Tests of read size limits, leader epoch checks and timestamp lookups, from memory and from segments.
 
 use std::rc::Rc;
 
@@ -13,13 +13,13 @@ use crate::test_node::TestNode;
 
 const BATCHES: i64 = 5;
 
-/// How many batches each part gives.
+/// Reads `parts` and returns the number of batches for each.
 fn read(broker: &Broker, max_bytes: usize, first_whole: bool, parts: Vec<ReadFrom>) -> Vec<usize> {
     let parts = broker.read_parts(Read { read_committed: false, max_bytes, first_whole, parts });
     let count = |records: Vec<bytes::Bytes>| {
         let records = records.concat();
         let all = batches(&records);
-        all.inspect(|batch| assert!(batch.is_ok(), "a whole one")).count()
+        all.inspect(|batch| assert!(batch.is_ok(), "reads must return complete batches")).count()
     };
     parts.into_iter().map(|part| count(part.records)).collect()
 }
@@ -28,12 +28,12 @@ fn judge(broker: &Broker) {
     let size = batch(0, &[0; 1000]).len();
     let all = |partition| broker.from(partition, 0);
     assert_eq!(read(broker, 1 << 20, true, vec![all(0), all(1)]), [5, 5]);
-    assert_eq!(read(broker, 1, true, vec![all(0), all(1)]), [1, 0], "the first found is given whole, and no other");
+    assert_eq!(read(broker, 1, true, vec![all(0), all(1)]), [1, 0], "only the first batch may exceed the size limit");
     assert_eq!(read(broker, 1, false, vec![all(0), all(1)]), [0, 0]);
-    assert_eq!(read(broker, 7 * size, true, vec![all(1), all(0)]), [5, 2], "the bound is one for all");
+    assert_eq!(read(broker, 7 * size, true, vec![all(1), all(0)]), [5, 2], "all partitions share the size limit");
     let little = ReadFrom { max_bytes: 2 * size, ..all(0) };
     assert_eq!(read(broker, 1 << 20, true, vec![little, broker.from(1, 3)]), [2, 2]);
-    assert_eq!(read(broker, 1 << 20, true, vec![broker.from(0, BATCHES), all(1)]), [0, 5], "nothing is not the first");
+    assert_eq!(read(broker, 1 << 20, true, vec![broker.from(0, BATCHES), all(1)]), [0, 5], "an empty partition must not affect the next one");
 
     let error = |from: ReadFrom| {
         let parts = vec![from];
@@ -68,8 +68,8 @@ fn reads_keep_to_their_bounds_wherever_the_records_are() {
     judge(&Broker::start(world, node, TestNode::config(1), 2, &[]));
 }
 
-/// A node whose topic has one batch after another in segments, `batches` in each partition, and what its disk has been asked
-/// for.
+/// Starts a node with `batches` batches per partition, all in segments. Also returns a closure that counts its disk
+/// operations.
 fn drained(partitions: i32, batches: i64) -> (Broker, impl Fn() -> u64) {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();

@@ -1,4 +1,5 @@
-//! Waiting for room: nobody waits longer than asked for, whatever stands before.
+//! Tests that a produce request under backpressure times out at its own deadline, regardless of the requests queued
+//! before it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ fn each_is_answered_when_its_own_time_is_over() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 1, &[]);
-    // From now on the disk takes seconds for each operation: soon there is neither memory nor journal left.
+    // Each disk operation now takes seconds, so memory and the journal soon fill up.
     world.set_faults(Faults { stall: 1.0, ..Faults::none() });
     let id = broker.id(0);
     let records = batch(0, &[0; 1_000_000]);
@@ -30,10 +31,10 @@ fn each_is_answered_when_its_own_time_is_over() {
             waiting.push((patience, core.request(0, Request::Produce(produce))));
         }
         let mut results = Vec::new();
-        // The impatient first: what the others wait for is not their business.
+        // Await the short timeouts first, so that the long ones do not distort their measured time.
         waiting.sort_by_key(|(patience, _)| *patience);
         for (patience, answer) in waiting {
-            let Some(Reply::Produce(answer)) = answer.await else { panic!("a running node answers") };
+            let Some(Reply::Produce(answer)) = answer.await else { panic!("a running node replies") };
             results.push((patience, io.now().since(began), answer[0].error));
         }
         results
@@ -41,9 +42,9 @@ fn each_is_answered_when_its_own_time_is_over() {
     let late = results.iter().filter(|(patience, took, _)| *took > *patience + Duration::from_millis(100));
     assert_eq!(late.collect::<Vec<_>>(), Vec::<&(Duration, Duration, ErrorCode)>::new());
     let refused = results.iter().filter(|(.., error)| *error == ErrorCode::RequestTimedOut).count();
-    assert!(refused >= 90, "the disk takes nothing in half a second: {refused}");
+    assert!(refused >= 90, "only {refused} requests timed out on the stalled disk");
 
     world.set_faults(Faults::none());
     let part = ProducePart { id: broker.id(0), records: batch(0, b"then"), guard: None };
-    assert_eq!(broker.append(-1, vec![part])[0].error, ErrorCode::None, "and then there is room again");
+    assert_eq!(broker.append(-1, vec![part])[0].error, ErrorCode::None, "appends must resume once the disk recovers");
 }

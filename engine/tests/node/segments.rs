@@ -1,4 +1,4 @@
-//! One log's segments, case by case: what retention, compaction and damage make of them.
+//! Targeted tests of how retention, compaction, truncation and corruption affect one log's segments.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -30,10 +30,10 @@ const COMPACT: [(&str, &str); 4] = [
 ];
 /// Two of these values do not fit into a small segment, and one is drained at once.
 static LARGE: [u8; 600_000] = [7; 600_000];
-/// A cleaner takes more than a second for such a value.
+/// Throttles the cleaner so that one `LARGE` value takes more than a second.
 const SLOW_CLEANER: (&str, &str) = ("log.cleaner.io.max.bytes.per.second", "500000");
 
-/// A node whose first pass of compaction comes a second after its start.
+/// Returns a node config whose first compaction pass runs one second after startup.
 fn config(settings: Configs<'_>) -> NodeConfig {
     let soon = [("log.retention.check.interval.ms", "100"), ("log.cleaner.backoff.ms", "1000")];
     let all: BTreeMap<_, _> =
@@ -47,7 +47,7 @@ fn started(settings: Configs<'_>, topic: Configs<'_>) -> Broker {
     Broker::start(world, node, config(settings), 1, topic)
 }
 
-/// Stops the node, lets `meanwhile` have its disk, and starts it again.
+/// Stops the node, calls `meanwhile` to modify its disk, and restarts it.
 fn restarted(broker: Broker, config: NodeConfig, meanwhile: impl FnOnce(&World, NodeId)) -> Broker {
     let (world, node) = (broker.world.clone(), broker.node);
     broker.stop();
@@ -65,7 +65,7 @@ fn append(broker: &Broker, key: &[u8], value: Option<&[u8]>) {
     append_at(broker, broker.core.io().wall_clock_ms(), key, value);
 }
 
-/// Appends a large value for each of these keys of one byte.
+/// Appends one large value per byte of `keys`, with that byte as its key.
 fn append_large(broker: &Broker, keys: &[u8]) {
     keys.chunks(1).for_each(|key| append(broker, key, Some(&LARGE)));
 }
@@ -102,7 +102,7 @@ fn files(world: &World, node: NodeId, extension: &str) -> Vec<PathBuf> {
 /// Flips a bit in the second segment.
 fn damage_second(world: &World, node: NodeId) {
     let path = &files(world, node, "log")[1];
-    let mut content = world.file_content(node, path).expect("it is listed");
+    let mut content = world.file_content(node, path).expect("the file exists");
     content[1000] ^= 1;
     world.put_file(node, path, &content);
 }
@@ -129,7 +129,7 @@ fn a_trickle_does_not_keep_old_records_young() {
         wait(&broker, 200);
     }
     let start = broker.offset_at(0, -2, false).offset;
-    assert!((65..=85).contains(&start), "fifteen records are young, and the log begins at {start}");
+    assert!((65..=85).contains(&start), "about 15 records must be retained, but the log starts at {start}");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn what_comes_after_somebody_has_removed_the_active_segment_is_kept() {
     let broker = started(&[], &[]);
     append_large(&broker, b"a");
     wait(&broker, 1_000);
-    broker.world.lose_file(broker.node, &files(&broker.world, broker.node, "log")[0]).expect("it is listed");
+    broker.world.lose_file(broker.node, &files(&broker.world, broker.node, "log")[0]).expect("the file exists");
     append_large(&broker, b"b");
     let broker = restarted(broker, config(&[]), |_, _| {});
     let parts = vec![broker.from(0, 0), broker.from(0, 1)];
@@ -243,22 +243,22 @@ fn small_segments_are_merged_across_those_of_which_nothing_is_left() {
     assert!(segments <= 4, "ten small records and two large ones are in {segments} segments");
 }
 
-/// Rule K2 of the model `compaction`.
+/// Compaction K2: a pass records its range before it removes anything, so a later truncation cannot lose a key.
 #[test]
 fn a_log_is_not_cut_where_a_pass_has_noted_keys() {
     let broker = started(&[SLOW_CLEANER], &COMPACT);
     append_large(&broker, b"aab");
     wait(&broker, 2_800);
     let Reply::Truncate(ends) = broker.ask(Request::Truncate(vec![(broker.id(0), 1)])) else {
-        panic!("not the answer")
+        panic!("unexpected reply type")
     };
     wait(&broker, 20_000);
     let broker = restarted(broker, config(&[]), |_, _| {});
     let expected = if ends[0].is_ok() { vec![0] } else { vec![1, 2] };
-    assert_eq!(offsets(&broker), Ok(expected), "the key has a value");
+    assert_eq!(offsets(&broker), Ok(expected), "the key must keep a value");
 }
 
-/// Rule K8.
+/// Compaction K8: a pass never goes beyond a corrupt range.
 #[test]
 fn compaction_does_not_hide_damage() {
     let broker = started(&[], &COMPACT);
@@ -268,7 +268,8 @@ fn compaction_does_not_hide_damage() {
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Err(ErrorCode::CorruptMessage), 1));
 }
 
-/// Rules K2 and K3: the tombstone at 2 deletes a value at 0.
+/// Compaction K2 and K3: a tombstone stays until the value it deletes is removed. Here the tombstone is at offset 2 and
+/// the value at 0.
 #[test]
 fn tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it() {
     let broker = started(&[], &COMPACT);
@@ -282,7 +283,7 @@ fn tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Ok(vec![0, 1, 2, 3]), 1));
     let broker = restarted(broker, NodeConfig { memory_bytes: 1 << 30, ..config(&[]) }, |_, _| {});
     wait(&broker, 1_500);
-    assert_eq!(offsets(&broker), Ok(vec![1, 2, 3]), "the tombstone's time begins when its value has gone");
+    assert_eq!(offsets(&broker), Ok(vec![1, 2, 3]), "tombstone retention must start only once the deleted value is removed");
     wait(&broker, 10_000);
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Ok(vec![1, 3]), 0));
 }
@@ -303,7 +304,7 @@ fn an_index_with_a_misplaced_page_is_made_again() {
     let mut whole = Vec::new();
     let broker = restarted(broker, config(&[]), |world, node| {
         let path = &files(world, node, "index")[0];
-        whole = world.file_content(node, path).expect("it is listed");
+        whole = world.file_content(node, path).expect("the file exists");
         let mut harmed = whole.clone();
         harmed.copy_within(..whole.len() - 3 * 4096, 3 * 4096);
         world.put_file(node, path, &harmed);
@@ -311,19 +312,19 @@ fn an_index_with_a_misplaced_page_is_made_again() {
     assert_eq!(offsets(&broker), Ok((0..310).collect()));
     wait(&broker, 10_000);
     let (world, node) = (&broker.world, broker.node);
-    assert!(world.file_content(node, &files(world, node, "index")[0]) == Some(whole), "the scrub has stored it");
+    assert!(world.file_content(node, &files(world, node, "index")[0]) == Some(whole), "the scrub must store the rebuilt index");
 }
 
 /// Appends a record in a transaction of its own, which stays open.
 fn append_in_transaction(broker: &Broker, producer_id: i64, key: &[u8]) {
-    let Verification::Ask(guard) = broker.verify(0, (producer_id, 0), 0) else { panic!("it has none open") };
+    let Verification::Ask(guard) = broker.verify(0, (producer_id, 0), 0) else { panic!("the producer must have no open transaction") };
     let mut batch = BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
     batch.append(broker.core.io().wall_clock_ms(), Some(key), Some(b"v"), &[]);
     let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard: Some(guard) };
     assert_eq!(broker.append(-1, vec![part])[0].error, ErrorCode::None);
 }
 
-/// Rule K2.
+/// Compaction K2: a pass stops at the last stable offset.
 #[test]
 fn what_is_not_decided_supersedes_nothing() {
     let broker = started(&[], &COMPACT);
@@ -336,7 +337,7 @@ fn what_is_not_decided_supersedes_nothing() {
     assert_eq!(offsets(&broker).map(|found| found[0]), Ok(0));
 }
 
-/// Rules K1 to K3 and K9: what another replica will go by.
+/// Compaction K1 to K3 and K9: the compaction bounds that other replicas rely on are correct and durable.
 #[test]
 fn the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power() {
     let broker = started(&[], &COMPACT);
@@ -383,7 +384,7 @@ fn a_pass_needs_room_for_what_it_leaves_alone() {
     assert_eq!(offsets(&broker), Ok((39..60).collect()));
 }
 
-/// Nothing is left of the second segment, and the first and the third are as they were.
+/// Compaction removes the second segment entirely and leaves the first and third unchanged.
 #[test]
 fn a_transaction_index_is_made_again_across_a_segment_that_compaction_has_removed() {
     let broker = started(&[], &COMPACT);
@@ -396,7 +397,7 @@ fn a_transaction_index_is_made_again_across_a_segment_that_compaction_has_remove
     let broker = restarted(broker, config(&[("log.cleaner.enable", "false")]), |world, node| {
         let indexes = files(world, node, "txnindex");
         assert!(!indexes.is_empty());
-        indexes.iter().for_each(|path| world.lose_file(node, path).expect("it is listed"));
+        indexes.iter().for_each(|path| world.lose_file(node, path).expect("the file exists"));
     });
     let parts = vec![broker.from(0, 0)];
     let read = broker.read_parts(Read { read_committed: true, max_bytes: 1 << 20, first_whole: true, parts });
@@ -413,7 +414,7 @@ fn a_pass_that_a_deletion_calls_off_has_not_failed() {
     assert_eq!(uncleanable(&broker), 0);
 }
 
-/// Rule T2 of the model `truncation`.
+/// Truncation T2: a truncation stays in effect even if its commit group is corrupt.
 #[test]
 fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
     let broker = started(&[], &[]);
@@ -421,22 +422,22 @@ fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
     (0..3).for_each(|_| append(&broker, b"a", Some(b"v")));
     wait(&broker, 1_000);
     let path = &files(&world, node, "journal")[0];
-    let before = world.file_content(node, path).expect("it is listed");
+    let before = world.file_content(node, path).expect("the file exists");
     broker.ask(Request::Truncate(vec![(broker.id(0), 1)]));
     let checkpoints = world.files(node).into_iter().filter(|(path, _)| path.to_string_lossy().contains("checkpoint"));
     let older: Vec<_> = checkpoints.map(|(path, _)| (world.file_content(node, &path), path)).collect();
     wait(&broker, 1_000);
     world.crash(node, CrashKind::Kill);
-    // As if the kill had come before the checkpoint that follows a cut.
-    older.iter().for_each(|(content, path)| world.put_file(node, path, content.as_deref().expect("it was listed")));
-    let mut journal = world.file_content(node, path).expect("it is still there");
-    let cut = before.iter().zip(&journal).position(|(then, now)| then != now).expect("the cut is in this file");
+    // Simulate a kill before the checkpoint that follows a truncation.
+    older.iter().for_each(|(content, path)| world.put_file(node, path, content.as_deref().expect("the file exists")));
+    let mut journal = world.file_content(node, path).expect("the file exists");
+    let cut = before.iter().zip(&journal).position(|(then, now)| then != now).expect("the truncation was written to this journal file");
     journal[cut..cut + 512].fill(0);
     world.put_file(node, path, &journal);
     assert_eq!(offsets(&Broker::start(world, node, config(&[]), 1, &[])), Ok(vec![0]));
 }
 
-/// Rules T4, T6 and T10.
+/// Truncation T4, T6 and T10: a truncation is atomic, and durable once acknowledged.
 #[test]
 fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
     let mut ends = BTreeMap::new();
@@ -444,7 +445,7 @@ fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
         let broker = Broker::start(world.clone(), node, small_journal(1), 1, &[]);
-        // They are one run.
+        // These batches share one checksum range.
         (0..3).for_each(|_| append(&broker, b"a", Some(&LARGE[..9_000])));
         append(&broker, b"a", Some(&LARGE[..50_000]));
         append(&broker, b"a", Some(&LARGE[..9_000]));
@@ -459,19 +460,19 @@ fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
             .spawn(Class::Foreground, async move { answered.set(core.request(0, request).await.is_some()) });
         world.run_until(Duration::from_micros(seed * 15), || is_answered.get());
         world.crash(node, CrashKind::PowerLoss);
-        let found = offsets(&Broker::start(world, node, small_journal(1), 1, &[])).expect("nothing is damaged");
+        let found = offsets(&Broker::start(world, node, small_journal(1), 1, &[])).expect("the log has no corruption");
         let is_cut = found.len() as u64 == 2 + seed % 2 * 3;
         assert!(is_cut || found.len() == 6 && !is_answered.get(), "seed {seed}: {found:?}");
         *ends.entry(is_cut).or_insert(0) += 1;
     }
-    assert!(ends.len() == 2 && ends.values().all(|count| *count >= 10), "the power went before and after: {ends:?}");
+    assert!(ends.len() == 2 && ends.values().all(|count| *count >= 10), "power losses must occur both before and after the truncation: {ends:?}");
 }
 
 fn small_journal(shards: usize) -> NodeConfig {
     NodeConfig { journal_bytes: 2 << 20, shards, ..config(&[]) }
 }
 
-/// Rule T6.
+/// Truncation T6: a truncation stays in effect after its journal file is recycled.
 #[test]
 fn a_cut_outlives_its_file_of_the_journal() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -486,7 +487,7 @@ fn a_cut_outlives_its_file_of_the_journal() {
     assert_eq!(offsets(&Broker::start(world, broker.node, small_journal(1), 1, &[])), Ok(vec![0]));
 }
 
-/// Rule T8. A journal that could not be removed is found by the next start.
+/// Truncation T8: the newer owner epoch wins. Here startup finds an old core's journal that could not be removed.
 #[test]
 fn the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off() {
     let world = Rc::new(World::new(1, Faults::none()));

@@ -1,4 +1,5 @@
-//! What unpacks to much holds up nobody but those after it: overtaking, order and short turns, in simulation.
+//! Tests that batches with a large decompressed size delay only later requests of the same connection, and are
+//! processed in short time slices.
 
 use std::time::Duration;
 
@@ -21,15 +22,15 @@ fn batch(codec: Codec, value: &[u8]) -> Bytes {
     batch.finish().into()
 }
 
-/// Sends batches without waiting for their answers; gives their partitions' errors and offsets.
+/// Sends batches immediately. The returned future yields each batch's error code and base offset.
 fn send(core: &Core, origin: Origin, parts: Vec<(i32, Bytes)>) -> impl Future<Output = Vec<(ErrorCode, i64)>> + use<> {
-    let topic_id = core.image().topic("t").expect("it was made").id;
+    let topic_id = core.image().topic("t").expect("the topic exists").id;
     let part = |(partition, records)| ProducePart { id: PartitionId { topic_id, partition }, records, guard: None };
     let parts = parts.into_iter().map(part).collect();
     let deadline = core.io().now() + Duration::from_secs(30);
     let reply = core.request(0, Request::Produce(Produce { acks: -1, version: 12, origin, deadline, parts }));
     async move {
-        let Some(Reply::Produce(results)) = reply.await else { panic!("a running node answers") };
+        let Some(Reply::Produce(results)) = reply.await else { panic!("a running node replies") };
         results.iter().map(|result| (result.error, result.base_offset)).collect()
     }
 }
@@ -48,11 +49,11 @@ async fn judge(core: Core) {
     let none = ErrorCode::None;
     assert_eq!(others.await, [(none, 0), (none, 0)], "another connection overtakes");
     let bombs = bombs.await;
-    assert!(bombs.iter().all(|(error, _)| *error == none), "they are right: {bombs:?}");
+    assert!(bombs.iter().all(|(error, _)| *error == none), "the large batches must be accepted: {bombs:?}");
     assert_eq!((bombs[0].1, bombs[7].1, bombs[3].1), (1, 1, 0));
-    assert_eq!(after.await, [(none, 2), (none, 2)], "the same connection does not");
+    assert_eq!(after.await, [(none, 2), (none, 2)], "requests of one connection must stay in order");
 
-    // The lane is empty again: nobody waits for anything.
+    // The slow path is empty again, so this request does not wait.
     assert_eq!(send(&core, hostile, vec![(0, small)]).await, [(none, 3)]);
 }
 

@@ -1,4 +1,4 @@
-//! A node in simulation.
+//! Starts an engine node in the simulator.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use engine::io::sim::{NodeId, World};
 use engine::metadata::Settings;
 use engine::node::{Core, NodeConfig, node_mailboxes, start};
 
-/// Shows what nodes log, at the levels of `CORELOG_LOG`.
+/// Enables log output if `CORELOG_LOG` holds a filter.
 fn speak() {
     static SPEAKS: Once = Once::new();
     let Ok(levels) = std::env::var("CORELOG_LOG") else { return };
     SPEAKS.call_once(|| tracing_subscriber::fmt().with_env_filter(levels).with_ansi(false).init());
 }
 
-/// A node of a world, until its next crash.
+/// A handle to a simulated node, valid until the node crashes.
 #[derive(Clone, Default)]
 pub(crate) struct TestNode {
     cores: Rc<RefCell<BTreeMap<usize, Core>>>,
@@ -25,7 +25,7 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    /// What a node is told that has so many shards.
+    /// Returns the default test configuration with `shards` shards.
     pub(crate) fn config(shards: usize) -> NodeConfig {
         NodeConfig {
             data_dirs: vec!["/data".into()],
@@ -44,8 +44,8 @@ impl TestNode {
         }
     }
 
-    /// Starts the node. When it is registered `begin` runs on its first core, and then it is ready. One that cannot start
-    /// says why, and is never ready.
+    /// Starts the node. After registration, `begin` runs on core 0, and the node then becomes ready. If startup fails,
+    /// the error is printed and the node never becomes ready.
     pub(crate) fn start<F: Future<Output = ()>>(
         world: &World,
         node: NodeId,
@@ -62,7 +62,7 @@ impl TestNode {
                 let number = io.core();
                 let core = match start(io, mailbox, config).await {
                     Ok(core) => core,
-                    Err(error) => return println!("core {number} does not start: {error}"),
+                    Err(error) => return println!("core {number} failed to start: {error}"),
                 };
                 if number < core.shards() {
                     this.cores.borrow_mut().insert(number, core.clone());
@@ -80,19 +80,19 @@ impl TestNode {
         this
     }
 
-    /// Its first core, once it is ready.
+    /// Returns core 0, or `None` if the node is not ready.
     pub(crate) fn core(&self) -> Option<Core> {
         self.cores.borrow().get(&0).filter(|_| self.is_ready.get()).cloned()
     }
 
-    /// Its cores that own partitions.
+    /// Returns the cores that own partitions.
     pub(crate) fn cores(&self) -> Vec<Core> {
         self.cores.borrow().values().cloned().collect()
     }
 
-    /// Waits until it is ready; gives its first core.
+    /// Runs the simulation until the node is ready, and returns core 0.
     pub(crate) fn ready(&self, world: &World) -> Core {
-        assert!(world.run_until(Duration::from_secs(60), || self.core().is_some()), "the node is ready");
-        self.core().expect("it is ready")
+        assert!(world.run_until(Duration::from_secs(60), || self.core().is_some()), "the node did not become ready within 60 s");
+        self.core().expect("the node is ready")
     }
 }

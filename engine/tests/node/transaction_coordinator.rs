@@ -1,7 +1,7 @@
-//! Transactions over several partitions and their coordinators in simulation, with crashes at random moments.
+//! Tests multi-partition transactions and their coordinators under random crashes.
 //!
-//! Clients begin, write, commit, abort, or vanish in the midst. The judge: a committed transaction is there with
-//! all of its records, any other with none, and once its time is over no transaction is open.
+//! Clients begin transactions, write, and then commit, abort or disappear. A committed transaction must be fully
+//! visible, any other must be invisible, and no transaction may stay open past its timeout.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +29,10 @@ const COORDINATORS: i32 = 3;
 const CLIENTS: u64 = 4;
 const TIMEOUT_MS: i32 = 3000;
 
-/// What a client knows of a transaction.
+/// A transaction's outcome as its client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// Its end was never answered.
+    /// The client got no successful EndTxn response.
     Unknown,
     Committed,
     Aborted,
@@ -40,7 +40,7 @@ enum Fate {
 
 #[derive(Default)]
 struct History {
-    /// Transactions by number, with what they wrote and the partitions of it.
+    /// Each transaction's outcome and written values, by transaction number.
     transactions: BTreeMap<u64, (Fate, BTreeSet<String>)>,
     last_id: i64,
 }
@@ -51,7 +51,7 @@ struct Client {
     io: Io,
     core: Core,
     history: Shared,
-    /// Its transactional id.
+    /// The transactional id.
     name: String,
     bumps_epoch: bool,
 }
@@ -64,14 +64,14 @@ impl Client {
         match self.core.request(owner(id, self.core.shards()), request).await {
             Some(Reply::Coordinate(coordinator::Reply::Transaction(reply))) => Ok(reply),
             Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
-            other => panic!("not the answer: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
 
     async fn producer(&self, request: TransactionRequest) -> Result<Producer, ErrorCode> {
         self.coordinate(request).await.map(|reply| match reply {
             TransactionReply::Producer(producer) => producer,
-            other => panic!("not the answer: {other:?}"),
+            other => panic!("unexpected reply: {other:?}"),
         })
     }
 
@@ -94,15 +94,15 @@ impl Client {
     }
 
     fn partition(&self, index: i32) -> PartitionId {
-        PartitionId { topic_id: self.core.image().topic("t").expect("it was made").id, partition: index }
+        PartitionId { topic_id: self.core.image().topic("t").expect("the topic exists").id, partition: index }
     }
 
     async fn ask(&self, id: PartitionId, request: Request) -> Reply {
-        self.core.request(owner(id, self.core.shards()), request).await.expect("a running node answers")
+        self.core.request(owner(id, self.core.shards()), request).await.expect("a running node replies")
     }
 
-    /// A client of version 1 adds the partition itself, before it sends anything; the broker then looks for it. For
-    /// one of version 2 the broker adds it.
+    /// Adds a partition to the transaction and returns the verification guard, if one is needed. With transaction
+    /// version 1, the client adds the partition and the broker verifies it. With version 2, the broker adds it.
     async fn guard(&self, producer: Producer, sequence: i32, index: i32) -> Result<Option<Guard>, ErrorCode> {
         if !self.bumps_epoch {
             self.add(producer, index, false).await?;
@@ -112,7 +112,7 @@ impl Client {
         let wanted =
             VerifyTransaction { id, producer_id, epoch, first_sequence: sequence, bumps_epoch: self.bumps_epoch };
         let Reply::VerifyTransactions(verified) = self.ask(id, Request::VerifyTransactions(vec![wanted])).await else {
-            panic!("answers its request")
+            panic!("unexpected reply type")
         };
         let Verification::Ask(guard) = verified[0]? else { return Ok(None) };
         self.add(producer, index, !self.bumps_epoch).await?;
@@ -133,7 +133,7 @@ impl Client {
                 Ok(TransactionReply::Partitions(results)) => return Err(results[0].2),
                 Err(ErrorCode::ConcurrentTransactions) => self.io.sleep(Duration::from_millis(5)).await,
                 Err(error) => return Err(error),
-                other => panic!("not the answer: {other:?}"),
+                other => panic!("unexpected reply: {other:?}"),
             }
         }
         Err(ErrorCode::ConcurrentTransactions)
@@ -147,7 +147,7 @@ impl Client {
         let deadline = self.io.now() + Duration::from_secs(10);
         let produce = Request::Produce(Produce { acks: -1, version: 12, origin: (0, 0), deadline, parts: vec![part] });
         let Reply::Produce(results) = self.ask(self.partition(index), produce).await else {
-            panic!("answers its request")
+            panic!("unexpected reply type")
         };
         assert_ne!(results[0].error, ErrorCode::InvalidTxnState, "{} was verified for {value}", self.name);
         if results[0].error == ErrorCode::None { Ok(()) } else { Err(results[0].error) }
@@ -176,14 +176,14 @@ impl Client {
         for record in 0..1 + self.io.random_u64() % 4 {
             let index = (self.io.random_u64() % PARTITIONS as u64) as i32;
             let value = format!("{number}/{record}/{index}");
-            self.history.borrow_mut().transactions.get_mut(&number).expect("begun").1.insert(value.clone());
+            self.history.borrow_mut().transactions.get_mut(&number).expect("the transaction is in the history").1.insert(value.clone());
             self.write(producer, sequences[index as usize], index, &value).await?;
             sequences[index as usize] += 1;
         }
         match self.io.random_u64() % 12 {
-            // Takes too long, comes back as if nothing had been, and must not be listened to.
+            // Stall past the transaction timeout and then continue. The coordinator must fence the producer.
             0 => self.io.sleep(Duration::from_millis(TIMEOUT_MS as u64 * 3)).await,
-            // Starts again without a word.
+            // Restart without ending the transaction.
             1 => return Err(ErrorCode::UnknownServerError),
             _ => {}
         }
@@ -195,7 +195,7 @@ impl Client {
             bumps_epoch: self.bumps_epoch,
             spare_id: -1,
         };
-        // An answer may be lost: the same request again has the same answer.
+        // Simulate lost responses: a retry must get the same result.
         let mut result = self.producer(end()).await;
         while result.is_ok() && self.io.random_u64().is_multiple_of(4)
             || result == Err(ErrorCode::ConcurrentTransactions)
@@ -205,7 +205,7 @@ impl Client {
         }
         let next = result?;
         let fate = if committed { Fate::Committed } else { Fate::Aborted };
-        self.history.borrow_mut().transactions.get_mut(&number).expect("begun").0 = fate;
+        self.history.borrow_mut().transactions.get_mut(&number).expect("the transaction is in the history").0 = fate;
         Ok(next)
     }
 }
@@ -248,13 +248,13 @@ async fn ends(core: &Core, id: PartitionId) -> (i64, i64) {
     };
     let request = Request::ListOffsets(vec![part(true), part(false)]);
     let Some(Reply::ListOffsets(listed)) = core.request(owner(id, core.shards()), request).await else {
-        panic!("a running node answers");
+        panic!("a running node replies");
     };
     (listed[0].offset, listed[1].offset)
 }
 
 async fn read_committed(core: Core) -> BTreeSet<String> {
-    let topic_id = core.image().topic("t").expect("it was made").id;
+    let topic_id = core.image().topic("t").expect("the topic exists").id;
     let mut all = BTreeSet::new();
     for partition in 0..PARTITIONS {
         let id = PartitionId { topic_id, partition };
@@ -266,36 +266,36 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
             let read =
                 Request::Read(Read { read_committed: true, max_bytes: 1000, first_whole: true, parts: vec![from] });
             let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), read).await else {
-                panic!("a running node answers");
+                panic!("a running node replies");
             };
             offset = consume_committed(&parts[0], offset, &mut values);
         }
         let count = values.len();
         let before = all.len();
         all.extend(values.into_values());
-        assert_eq!(all.len(), before + count, "no value is there twice");
+        assert_eq!(all.len(), before + count, "a value is duplicated");
     }
     all
 }
 
-/// Several lives of a node; gives how many transactions were committed, aborted and left unknown.
+/// Runs one seed with three crashes. Returns the numbers of unknown, committed and aborted transactions.
 fn live(seed: u64) -> [usize; 3] {
     let world = World::new(seed, Faults::none());
     let node = world.add_node();
     let history: Shared = Rc::new(RefCell::new(History { last_id: 1000, ..History::default() }));
     for life in 0..3u64 {
         let ready = start_node(&world, node, &history, [1, 3, 2][((seed + life) % 3) as usize], true);
-        assert!(world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: it starts");
+        assert!(world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: the node must start");
         world.run_for(Duration::from_millis(300 + (seed * 131 + life * 977) % 9000));
         drop(ready);
         world.crash(node, if (seed + life).is_multiple_of(2) { CrashKind::PowerLoss } else { CrashKind::Kill });
         world.run_for(Duration::from_secs(40));
     }
     let ready = start_node(&world, node, &history, 2, false);
-    assert!(world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: it starts");
-    // No client comes back: what hangs ends by its timeout alone.
+    assert!(world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: the node must start");
+    // No client returns, so open transactions must end by timeout.
     world.run_for(Duration::from_millis(TIMEOUT_MS as u64 + 2000));
-    let core = ready.core().expect("it is ready");
+    let core = ready.core().expect("the node is ready");
     let shown = world.block_on(node, |_| read_committed(core));
     let mut counts = [0; 3];
     let mut expected = 0;
@@ -310,7 +310,7 @@ fn live(seed: u64) -> [usize; 3] {
         expected += there;
         counts[*fate as usize] += 1;
     }
-    assert_eq!(shown.len(), expected, "seed {seed}: nothing else is shown");
+    assert_eq!(shown.len(), expected, "seed {seed}: unexpected values are visible");
     counts
 }
 

@@ -1,8 +1,8 @@
-//! Transactions of a partition in simulation: what a reader of committed records is shown, over crashes.
+//! Tests `read_committed` visibility in one partition across crashes.
 //!
-//! A model knows every transaction and how it ended. The judge reads the partition as Kafka's consumer does,
-//! leaving out what the list of aborted transactions tells it to, after each life of the node: after a power
-//! loss from the journal's replay, after a clean stop from segments and their transaction indexes.
+//! A reference model tracks every transaction and its outcome. After each restart, the test reads the partition like
+//! Kafka's consumer, filtering by the list of aborted transactions. A power loss exercises journal replay; a clean stop
+//! exercises segments and their transaction indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ fn start(world: Rc<World>, node: NodeId) -> Broker {
     Broker::start(world, node, TestNode::config(1), 1, &[("segment.bytes", "1048576")])
 }
 
-/// As [`start`], and what no transaction needs any more is compacted away: no record has another's key.
+/// Like [`start`], but with compaction. Keys are unique, so only aborted records and obsolete markers are removed.
 fn start_compacted(world: Rc<World>, node: NodeId) -> Broker {
     let settings = [("log.retention.check.interval.ms", "100"), ("log.cleaner.backoff.ms", "50")];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -69,7 +69,7 @@ impl Broker {
         self.offset_at(0, -1, read_committed).offset
     }
 
-    /// What Kafka's consumer hands to its user with isolation.level=read_committed.
+    /// Returns the values that a `read_committed` consumer sees, by offset.
     fn consume_committed(&self) -> BTreeMap<i64, String> {
         let mut values = BTreeMap::new();
         let mut offset = 0;
@@ -78,7 +78,7 @@ impl Broker {
             let before = offset;
             offset = consume_committed(&part, offset, &mut values);
             if offset == before {
-                assert_eq!(offset, part.last_stable_offset, "everything stable was shown");
+                assert_eq!(offset, part.last_stable_offset, "the read must reach the last stable offset");
                 return values;
             }
         }
@@ -91,11 +91,11 @@ struct Producer {
     epoch: i16,
     sequence: i32,
     transactional: bool,
-    /// Of the transaction that is open.
+    /// The values of the open transaction, by offset.
     open: BTreeMap<i64, String>,
 }
 
-/// What must be true of the partition.
+/// The expected state of the partition.
 struct Model {
     producers: Vec<Producer>,
     committed: BTreeMap<i64, String>,
@@ -140,7 +140,7 @@ impl Model {
         let guard =
             match producer.transactional.then(|| broker.verify(0, (producer.id, producer.epoch), producer.sequence)) {
                 Some(Verification::Ask(guard)) => {
-                    assert!(producer.open.is_empty(), "an open transaction is not asked for");
+                    assert!(producer.open.is_empty(), "an open transaction must not need verification");
                     assert_eq!(broker.produce(&producer, &value, None).0, ErrorCode::InvalidTxnState);
                     Some(guard)
                 }
@@ -183,7 +183,7 @@ impl Model {
         let mut expected = self.committed.clone();
         expected.retain(|offset, _| *offset < stable);
         let found = broker.consume_committed();
-        assert!(found == expected, "committed offsets {:?}, shown {:?}", expected.keys(), found.keys());
+        assert!(found == expected, "committed offsets {:?}, visible offsets {:?}", expected.keys(), found.keys());
     }
 }
 
@@ -211,7 +211,7 @@ fn live(seed: u64) {
     let is_written_anew = |path: &std::path::Path| path.with_extension("").extension().is_some();
     let compacted =
         world.files(node).iter().filter(|(path, _)| path.starts_with("/data/t-0") && is_written_anew(path)).count();
-    assert_eq!(compacted > 0, seed % 2 == 1, "seed {seed}: {compacted} files were written anew");
+    assert_eq!(compacted > 0, seed % 2 == 1, "seed {seed}: {compacted} files were rewritten");
 }
 
 #[test]
@@ -221,14 +221,14 @@ fn committed_records_alone_are_shown_over_crashes() {
     (first..first + seeds).for_each(live);
 }
 
-/// The partition's files with this ending, and what is in them.
+/// Returns the contents of all files whose path ends with `ending`.
 fn files(world: &World, node: NodeId, ending: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     let all = world.files(node).into_iter().map(|(path, _)| path);
     let wanted = all.filter(|path| path.to_string_lossy().ends_with(ending));
-    wanted.map(|path| (path.clone(), world.file_content(node, &path).expect("it is there"))).collect()
+    wanted.map(|path| (path.clone(), world.file_content(node, &path).expect("the file exists"))).collect()
 }
 
-/// A life of some segments that ends well.
+/// Writes several segments and stops the broker cleanly.
 fn fill(broker: Broker, model: &mut Model) {
     for _ in 0..300 {
         model.step(&broker);
@@ -236,14 +236,14 @@ fn fill(broker: Broker, model: &mut Model) {
     broker.stop();
 }
 
-/// Takes files away from a stopped node.
+/// Deletes files of a stopped node.
 fn remove(world: &World, node: NodeId, paths: Vec<PathBuf>) {
     world.start(node, 1, |io: Io| {
         let paths = paths.clone();
         async move {
             for path in &paths {
-                io.remove_file(path).await.expect("it is there");
-                io.sync_dir(path.parent().expect("a directory")).await.expect("it is there");
+                io.remove_file(path).await.expect("the file exists");
+                io.sync_dir(path.parent().expect("a directory")).await.expect("the directory exists");
             }
             std::future::pending::<()>().await
         }
@@ -274,11 +274,11 @@ fn a_lost_index_is_made_again_as_it_was() {
         for path in sealed {
             assert!(world.file_content(node, path).as_ref() == before.get(path), "seed {seed}: {}", path.display());
         }
-        // The one of the segment that goes on is written anew with what comes.
+        // The active segment's index is rewritten by later appends.
         fill(broker, &mut model);
         let after = files(&world, node, ".txnindex");
-        let (path, content) = before.last_key_value().expect("there are several");
-        let entries = content.iter().rposition(|byte| *byte != 0).expect("it has entries");
+        let (path, content) = before.last_key_value().expect("there are several indexes");
+        let entries = content.iter().rposition(|byte| *byte != 0).expect("the index has entries");
         assert!(after[path][..=entries] == content[..=entries], "seed {seed}");
         model.judge(&start(world, node));
     }
@@ -293,7 +293,7 @@ fn where_records_are_lost_too_no_aborted_one_is_shown() {
         fill(start(world.clone(), node), &mut model);
         let logs: Vec<PathBuf> =
             files(&world, node, ".log").into_keys().filter(|path| path.to_string_lossy().contains("/t-0/")).collect();
-        world.flip_bit(node, &logs[1]).expect("it has content");
+        world.flip_bit(node, &logs[1]).expect("the segment is not empty");
         let indexes = files(&world, node, ".txnindex").into_keys().collect();
         remove(&world, node, indexes);
 
@@ -310,15 +310,15 @@ fn where_records_are_lost_too_no_aborted_one_is_shown() {
                 }
             }
         }
-        assert!(!refused.is_empty(), "seed {seed}: the damage is met");
-        let last_refused = *refused.last().expect("some are");
+        assert!(!refused.is_empty(), "seed {seed}: the corruption must be detected");
+        let last_refused = *refused.last().expect("at least one read failed");
         for (offset, value) in &shown {
             assert_eq!(model.committed.get(offset), Some(value), "seed {seed}: {offset} was not committed");
         }
         let missing = |(offset, _): &(&i64, &String)| !shown.contains_key(offset) && !refused.contains(offset);
         let lost = model.committed.range(..model.last_stable_offset()).find(missing);
-        assert_eq!(lost, None, "seed {seed}: what is not shown is refused");
-        assert!(shown.keys().any(|offset| *offset > last_refused), "seed {seed}: after the damage all is well");
+        assert_eq!(lost, None, "seed {seed}: a committed record was skipped without an error");
+        assert!(shown.keys().any(|offset| *offset > last_refused), "seed {seed}: records after the corruption must be readable");
     }
 }
 
@@ -346,13 +346,13 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
         })
     };
     assert!(wait(false, 0), "the record is on stable storage");
-    assert!(!wait(true, 0), "its transaction is open");
+    assert!(!wait(true, 0), "an open transaction must not wake the reader");
     model.end_transaction(&broker, 0);
-    assert!(wait(true, 0), "its transaction has ended");
+    assert!(wait(true, 0), "the marker must wake the reader");
 }
 
-/// Half of the memory for producers is for transactions that must not be forgotten: also those that have ended, as long as only
-/// the journal says so.
+/// Half of the producer state memory is for transactions that cannot be evicted. That includes ended transactions whose
+/// markers are only in the journal.
 #[test]
 fn transactions_that_have_ended_make_room_for_others_though_nothing_else_comes() {
     let world = Rc::new(World::new(1, Faults::none()));
@@ -360,27 +360,27 @@ fn transactions_that_have_ended_make_room_for_others_though_nothing_else_comes()
     let broker = start(world.clone(), node);
     let open = |id: i64| {
         let producer = Producer { id, epoch: 0, sequence: 0, transactional: true, open: BTreeMap::new() };
-        let Verification::Ask(guard) = broker.verify(0, (id, 0), 0) else { panic!("it has no transaction yet") };
+        let Verification::Ask(guard) = broker.verify(0, (id, 0), 0) else { panic!("the producer must have no open transaction") };
         broker.produce(&producer, &format!("k-{:0200}", id), Some(guard)).0
     };
-    let count = (0..100_000).find(|id| open(*id) != ErrorCode::None).expect("there is a bound");
+    let count = (0..100_000).find(|id| open(*id) != ErrorCode::None).expect("the number of open transactions is limited");
     assert!(count > 1000, "{count}");
-    // What they have written gets into a segment while they are open.
+    // Drain the records to a segment while their transactions are open.
     let other = Producer { id: -1, epoch: -1, sequence: -1, transactional: false, open: BTreeMap::new() };
     assert_eq!(broker.produce(&other, &format!("k-{}", "x".repeat(600_000)), None).0, ErrorCode::None);
     world.run_for(Duration::from_secs(5));
-    // All at once: little is written, and nothing else asks for a checkpoint.
+    // End all transactions at once. This writes too little to trigger a checkpoint by size.
     let marker = |producer_id| MarkerPart {
         id: broker.id(0),
         marker: EndTransactionMarker { committed: true, producer_id, producer_epoch: 1, coordinator_epoch: 0 },
         bumped: true,
     };
     let Reply::WriteMarkers(ended) = broker.ask(Request::WriteMarkers((0..count).map(marker).collect())) else {
-        panic!("not the answer")
+        panic!("unexpected reply type")
     };
     assert!(ended.iter().all(|error| *error == ErrorCode::None));
     world.run_for(Duration::from_secs(30));
-    assert_eq!(open(200_000), ErrorCode::None, "all {count} are over");
+    assert_eq!(open(200_000), ErrorCode::None, "the {count} ended transactions must release their memory");
 }
 
 #[cfg(feature = "planted")]

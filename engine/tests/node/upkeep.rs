@@ -1,4 +1,4 @@
-//! What retention and compaction cost the producers of their core.
+//! Tests how retention and compaction affect producers on the same core.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use engine::shard::message::{DeleteRecords, Request};
 use crate::broker::Broker;
 use crate::test_node::TestNode;
 
-/// Two such values fill a segment of a MiB.
+/// A value size in bytes such that two values fill a 1 MiB segment.
 const LARGE: usize = 500_000;
 
 /// A broker of one shard, whose topic has two partitions.
@@ -25,7 +25,7 @@ fn started(topic: &[(&str, &str)]) -> Broker {
     Broker::start(world, node, config, 2, topic)
 }
 
-/// Appends a value of so many bytes; gives how long that took.
+/// Appends a value of `bytes` bytes and returns the latency.
 fn append(broker: &Broker, partition: i32, bytes: usize) -> Duration {
     let (io, mut batch) = (broker.core.io(), BatchBuilder::new());
     batch.append(io.wall_clock_ms(), Some(b"key"), Some(&vec![7; bytes]), &[]);
@@ -40,26 +40,27 @@ fn producers_go_on_while_many_segments_are_removed() {
     for _ in 0..200 {
         append(&broker, 0, LARGE);
     }
-    // Each segment takes 50 ms, all of them five seconds.
+    // Deleting one segment takes 50 ms, so deleting all takes five seconds.
     broker.world.set_removal_time(broker.node, 50);
     let deadline = broker.core.io().now() + Duration::from_secs(30);
     broker.ask(Request::DeleteRecords(DeleteRecords { deadline, parts: vec![(broker.id(0), -1)] }));
-    let longest = (0..200).map(|_| append(&broker, 1, LARGE)).max().expect("there are some");
+    let longest = (0..200).map(|_| append(&broker, 1, LARGE)).max().expect("the range is not empty");
     assert!(longest < Duration::from_millis(200), "a producer has waited for {longest:?}");
     broker.world.run_for(Duration::from_secs(10));
     let files = broker.world.files(broker.node);
     let left = files.iter().filter(|(path, _)| path.to_string_lossy().contains("/t-0/0"));
-    assert_eq!(left.count(), 0, "all segments are gone in the end");
+    assert_eq!(left.count(), 0, "all segments must eventually be deleted");
 }
 
-/// How long the first pass over a log takes beside a producer of values of so many bytes, or beside none.
+/// Returns the duration of the first compaction pass while a producer writes values of `value_bytes`. `None` means no
+/// producer.
 fn pass_beside(value_bytes: Option<usize>) -> Duration {
     let broker = started(&[("cleanup.policy", "compact"), ("segment.bytes", "33554432")]);
     for _ in 0..70 {
         append(&broker, 0, LARGE);
     }
     let (world, io) = (&broker.world, broker.core.io());
-    // The pass begins after `log.cleaner.backoff.ms`, and nothing else asks the disk then.
+    // The pass starts after `log.cleaner.backoff.ms` and is the only disk activity at that time.
     world.run_for(Duration::from_secs(14));
     let operations = world.disk_operations(broker.node);
     assert!(world.run_until(Duration::from_secs(5), || world.disk_operations(broker.node) > operations + 10));
@@ -69,7 +70,7 @@ fn pass_beside(value_bytes: Option<usize>) -> Duration {
             Some(bytes) => drop(append(&broker, 1, bytes)),
             None => world.run_for(Duration::from_micros(100)),
         }
-        assert!(io.now().since(began) < Duration::from_millis(200), "the pass ends");
+        assert!(io.now().since(began) < Duration::from_millis(200), "the compaction pass timed out");
     }
     io.now().since(began)
 }
@@ -77,6 +78,6 @@ fn pass_beside(value_bytes: Option<usize>) -> Duration {
 #[test]
 fn compaction_gives_way_to_producers_unless_it_would_fall_behind_them() {
     let [alone, beside_small, beside_large] = [None, Some(10), Some(LARGE)].map(pass_beside);
-    assert!(beside_small > 3 * alone, "it takes {beside_small:?} beside a producer, {alone:?} alone");
-    assert!(beside_large < 2 * alone, "it takes {beside_large:?} while its work grows, {alone:?} alone");
+    assert!(beside_small > 3 * alone, "compaction took {beside_small:?} under light load and {alone:?} when idle");
+    assert!(beside_large < 2 * alone, "compaction took {beside_large:?} under heavy load and {alone:?} when idle");
 }

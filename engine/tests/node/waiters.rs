@@ -1,4 +1,4 @@
-//! Who waits for news is forgotten when nobody waits for the answer any more, on each core that was asked.
+//! Tests that an abandoned wait for new records is cleaned up on every core involved.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::test_node::TestNode;
 const SHARDS: usize = 3;
 const PARTITIONS: i32 = 12;
 
-/// What is left on all shards: requests that wait, and answers that are waited for.
+/// Returns the numbers of waiting requests and outstanding replies across all shards.
 fn left(cores: &[Core]) -> (usize, usize) {
     (cores.iter().map(Core::waiting).sum(), cores.iter().map(Core::replies_under_way).sum())
 }
@@ -31,11 +31,12 @@ fn an_abandoned_wait_is_forgotten_by_every_core() {
     }
 }
 
-/// Waits on all cores for a day, names each partition many times, and gives up; some at once, some after a while.
+/// Starts day-long waits on all cores, listing each partition many times, and drops them immediately or after a short
+/// delay.
 async fn abandon_waits(core: &Core) {
     let topic = NewTopic { name: "t".into(), partitions: PARTITIONS, replication_factor: 1, ..NewTopic::default() };
     core.controller(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false }).await;
-    let topic_id = core.image().topic("t").expect("it was made").id;
+    let topic_id = core.image().topic("t").expect("the topic exists").id;
     let deadline = core.io().now() + Duration::from_secs(86_400);
     for round in 0..20 {
         let ids = (0..PARTITIONS).map(|partition| PartitionId { topic_id, partition });
@@ -48,6 +49,6 @@ async fn abandon_waits(core: &Core) {
         }
         core.io().sleep(Duration::from_millis(round % 3)).await;
         let settled = futures_lite::future::poll_once(&mut waits[0]).await;
-        assert!(settled.is_none(), "there is no news");
+        assert!(settled.is_none(), "the wait must stay pending without new records");
     }
 }

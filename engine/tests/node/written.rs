@@ -1,4 +1,4 @@
-//! What a node leaves on its disk, and what whoever starts there must find.
+//! Builds snapshots of a node's disk, with the records that a node started from them must serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(crate) const PARTITIONS: i32 = 3;
 const BATCHES: i32 = 60;
 const KEYS: i32 = 25;
 
-/// What a partition must hold.
+/// The expected contents of a partition.
 #[derive(Default, Clone)]
 pub(crate) struct Partition {
     /// CRC and end of each batch, by base offset.
@@ -34,16 +34,16 @@ pub(crate) struct Partition {
     pub(crate) end: i64,
 }
 
-/// A disk as a node has left it.
+/// The files of a stopped node and the expected contents of its partitions.
 pub(crate) struct Left {
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
-    /// As they were half-way.
+    /// An earlier version of the files, used to simulate stale pages.
     pub(crate) older: BTreeMap<PathBuf, Vec<u8>>,
     pub(crate) partitions: Vec<Partition>,
 }
 
 impl Left {
-    /// A world with a node that has these files.
+    /// Creates a simulation with one stopped node that has these files.
     pub(crate) fn on_disk(&self, seed: u64) -> (Rc<World>, NodeId) {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -52,25 +52,26 @@ impl Left {
     }
 }
 
-/// How such a node is started.
+/// Returns the node configuration used to write and open snapshots.
 pub(crate) fn config() -> NodeConfig {
     NodeConfig { journal_bytes: 1 << 20, ..TestNode::config(2) }
 }
 
-/// All that the node has on its disk.
+/// Returns the contents of all of the node's files.
 pub(crate) fn files(world: &World, node: NodeId) -> BTreeMap<PathBuf, Vec<u8>> {
     let content = |path: &Path| world.file_content(node, path).expect("a file that is listed");
     world.files(node).into_iter().map(|(path, _)| (path.clone(), content(&path))).collect()
 }
 
 impl Broker {
-    /// Asks the shard of that partition.
+    /// Sends a request to the shard that owns `partition`.
     fn ask_owner(&self, partition: i32, request: Request) -> Reply {
         let shard = owner(self.id(partition), self.core.shards());
-        self.block_on(move |core| async move { core.request(shard, request).await.expect("a running node answers") })
+        self.block_on(move |core| async move { core.request(shard, request).await.expect("a running node replies") })
     }
 
-    /// Appends a record to an open transaction, or one without.
+    /// Appends one record, in a transaction if `producer` (id and sequence) is given. Returns its offset, batch CRC and
+    /// value.
     fn put(&self, partition: i32, number: i32, large: usize, producer: Option<(i64, i32)>) -> (i64, u32, String) {
         let size = if number % 3 == 0 { large } else { 300 };
         let value = format!("{partition}-{number}-{}", "x".repeat(size));
@@ -83,7 +84,7 @@ impl Broker {
             let Reply::VerifyTransactions(verified) =
                 self.ask_owner(partition, Request::VerifyTransactions(vec![wanted]))
             else {
-                panic!("answers its request")
+                panic!("unexpected reply type")
             };
             if let Ok(Verification::Ask(asked)) = verified[0] {
                 guard = Some(asked);
@@ -101,13 +102,13 @@ impl Broker {
         let marker = EndTransactionMarker { committed, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
         let part = MarkerPart { id: self.id(partition), marker, bumped: false };
         let Reply::WriteMarkers(results) = self.ask_owner(partition, Request::WriteMarkers(vec![part])) else {
-            panic!("answers its request")
+            panic!("unexpected reply type")
         };
         assert_eq!(results[0], ErrorCode::None);
     }
 }
 
-/// Writes the partitions; the first one has transactions, of which every other is aborted.
+/// Appends records to a partition. Partition 0 uses transactions and aborts every second one.
 fn write(partition: i32, broker: &Broker, large: usize, known: &mut Partition, numbers: std::ops::Range<i32>) {
     let mut open = Vec::new();
     for number in numbers {
@@ -129,11 +130,11 @@ fn write(partition: i32, broker: &Broker, large: usize, known: &mut Partition, n
     }
 }
 
-/// Lets a node write its partitions, a third of the records that large, and end, cleanly or not.
+/// Writes all partitions, stops or kills the node, and returns its disk. Every third record has about `large` bytes.
 pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
-    // Nothing is compacted in a node's first minutes, but by [`compacted`].
+    // The node stops before its first compaction pass; see [`compacted`].
     let topic = [("segment.ms", "1500"), ("cleanup.policy", "compact")];
     let broker = Broker::start(world.clone(), node, config(), PARTITIONS, &topic);
     let mut partitions = vec![Partition::default(); PARTITIONS as usize];
@@ -145,7 +146,7 @@ pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
     write_all(0..BATCHES / 2);
     let older = files(&world, node);
     write_all(BATCHES / 2..BATCHES);
-    // The journal says that its last group was durable.
+    // Let the journal record that its last commit group is durable.
     world.run_for(Duration::from_secs(2));
     match is_clean {
         true => broker.stop(),
@@ -157,7 +158,8 @@ pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
     Left { files: files(&world, node), older, partitions }
 }
 
-/// What is left when a node has taken so many small batches more in each partition, which its journals alone hold, and is killed.
+/// Returns the disk after appending `batches` small batches per partition and killing the node. Those batches are only
+/// in the journals.
 pub(crate) fn with_news(mut left: Left, batches: i32) -> Left {
     let (world, node) = left.on_disk(1);
     let broker = Broker::start(world.clone(), node, config(), PARTITIONS, &[]);
@@ -169,7 +171,7 @@ pub(crate) fn with_news(mut left: Left, batches: i32) -> Left {
     Left { files: files(&world, node), older: left.files, ..left }
 }
 
-/// What is left when a node has compacted that, and stopped.
+/// Returns the disk after compaction and a clean stop.
 pub(crate) fn compacted(mut left: Left) -> Left {
     let (world, node) = left.on_disk(1);
     let soon =
@@ -181,34 +183,34 @@ pub(crate) fn compacted(mut left: Left) -> Left {
         let seen = broker.block_on(|core| look(core, partition as i32, known.clone()));
         known.batches.retain(|offset, _| seen.batches.contains_key(offset));
         known.committed.retain(|offset, _| seen.committed.contains_key(offset));
-        // The times of markers keep the first partition from beginning more segments.
-        assert!(partition == 0 || (KEYS..BATCHES).contains(&(known.batches.len() as i32)), "some records have gone");
+        // Marker timestamps keep partition 0 from rolling more segments.
+        assert!(partition == 0 || (KEYS..BATCHES).contains(&(known.batches.len() as i32)), "compaction must remove some records");
     }
     broker.stop();
     Left { files: files(&world, node), ..left }
 }
 
-/// What the node said of a partition.
+/// The result of reading a whole partition.
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) batches: BTreeMap<i64, u32>,
     pub(crate) lost: BTreeSet<i64>,
-    /// Whether the log ends before it should: what it lacks is among `lost`.
+    /// Whether the log ends before the expected offset. The missing offsets are in `lost`.
     pub(crate) ends_early: bool,
     pub(crate) committed: BTreeMap<i64, String>,
 }
 
 async fn read(core: &Core, partition: i32, offset: i64, read_committed: bool) -> ReadPart {
-    let id = PartitionId { topic_id: core.image().topic("t").expect("it was made").id, partition };
+    let id = PartitionId { topic_id: core.image().topic("t").expect("the topic exists").id, partition };
     let from = ReadFrom::new(id, offset, 100_000);
     let read = Read { read_committed, max_bytes: 100_000, first_whole: true, parts: vec![from] };
     match core.request(owner(id, core.shards()), Request::Read(read)).await {
         Some(Reply::Read(mut parts)) => parts.remove(0),
-        other => panic!("not the answer: {other:?}"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
-/// Reads all that there should be, offset by offset where something is lost.
+/// Reads a partition up to its expected end, stepping through corrupt ranges one offset at a time.
 pub(crate) async fn look(core: Core, partition: i32, known: Partition) -> Seen {
     let mut seen = Seen::default();
     let mut offset = 0;

@@ -1,4 +1,4 @@
-//! Writes the structs of the messages with their readers and writers.
+//! Generates the message structs with their decoding and encoding functions.
 
 use std::fmt::Write as _;
 
@@ -62,19 +62,19 @@ fn rust_struct(out: &mut String, item: &Item, message: &Message, s: &Struct) {
 
 fn rust_field_doc(out: &mut String, item: &Item, field: &Field) {
     let mut doc = match field.versions == item.versions {
-        true => "In every version".to_string(),
-        false => format!("In version {}", doc_range(field.versions)),
+        true => "Present in all versions".to_string(),
+        false => format!("Present in version {}", doc_range(field.versions)),
     };
     match field.nullable {
         Some(range) if range == field.versions => doc.push_str("; may be null"),
-        Some(range) => write!(doc, "; may be null in version {}", doc_range(range)).expect("String"),
+        Some(range) => write!(doc, "; may be null in version {}", doc_range(range)).expect("writing to a String cannot fail"),
         None => {}
     }
     if let Some(tag) = field.tag {
-        write!(doc, "; tag {tag}").expect("a String takes every write");
+        write!(doc, "; tag {tag}").expect("writing to a String cannot fail");
     }
     if let Some(default) = field.default.as_deref().filter(|d| *d != "null") {
-        write!(doc, "; starts as {default}").expect("a String takes every write");
+        write!(doc, "; defaults to {default}").expect("writing to a String cannot fail");
     }
     line!(out, "/// {doc}.");
 }
@@ -143,7 +143,7 @@ fn rust_read(out: &mut String, item: &Item, message: &Message, s: &Struct) {
         for field in &tagged {
             let guard = field.versions.condition(item.versions);
             let guard = guard.map(|c| format!(" if {c}")).unwrap_or_default();
-            let tag = field.tag.expect("the list was filtered on it");
+            let tag = field.tag.expect("the list contains only tagged fields");
             let value = read_field(item, message, field);
             line!(out, "{tag}{guard} => this.{} = {value},", field.rust_name());
         }
@@ -216,14 +216,14 @@ fn rust_write(out: &mut String, item: &Item, message: &Message, s: &Struct) {
     let count = if count.is_empty() { "0".to_string() } else { count.join(" + ") };
     line!(out, "e.uvarint({count});");
     for (i, field) in tagged.iter().enumerate() {
-        let tag = field.tag.expect("the list was filtered on it");
+        let tag = field.tag.expect("the list contains only tagged fields");
         let value = write_field(message, s, field);
         line!(out, "if has{i} {{ e.tagged({tag}, |e| {{ {value}; }}); }}");
     }
     line!(out, "}}\n}}");
 }
 
-/// Whether a tagged field differs from its default: only then does it go on the wire.
+/// Generates an expression that tests whether a tagged field differs from its default. Only such fields are encoded.
 fn tagged_is_set(message: &Message, field: &Field) -> String {
     let name = field.rust_name();
     if field.default_is_null() {
@@ -267,7 +267,7 @@ fn write_field(message: &Message, s: &Struct, field: &Field) -> String {
     }
 }
 
-/// Writes `access`, a place of the type itself.
+/// Generates code that encodes the expression `access`, of type `ty`.
 fn write_value(message: &Message, ty: &Type, access: &str) -> String {
     match ty {
         Type::Primitive(p) => format!("e.{}({access})", p.rust),
@@ -283,7 +283,7 @@ fn write_value(message: &Message, ty: &Type, access: &str) -> String {
     }
 }
 
-/// Writes `access`, an `Option` of the type.
+/// Generates code that encodes the expression `access`, an `Option` of type `ty`.
 fn write_option(message: &Message, ty: &Type, access: &str) -> String {
     match ty {
         Type::String => format!("e.nullable_string({access}.as_deref(), flexible)"),

@@ -1,4 +1,4 @@
-//! The schema: its model, its parser, and what follows from it without regard to Rust's syntax.
+//! The schema's data model and parser, and properties derived from the schema.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ pub(crate) struct Range {
     pub(crate) hi: i16,
 }
 
-/// One `api` or `data` of the schema: the messages that share a key and a range of versions.
+/// An `api` or `data` entry of the schema: the messages that share a key and a version range.
 pub(crate) struct Item {
     pub(crate) is_api: bool,
     pub(crate) key: Option<i16>,
@@ -20,7 +20,7 @@ pub(crate) struct Item {
     pub(crate) messages: Vec<Message>,
 }
 
-/// A top-level struct and those nested in it; `structs[0]` is the top.
+/// A message: its top-level struct (`structs[0]`), followed by all nested structs.
 pub(crate) struct Message {
     pub(crate) structs: Vec<Struct>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Field {
     pub(crate) nullable: Option<Range>,
     pub(crate) default: Option<String>,
     pub(crate) tag: Option<u32>,
-    /// Whether several places of a message may have the array in common.
+    /// Whether the field is a `Shared` array, which can appear several times in a message but is stored once.
     pub(crate) shared: bool,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum Type {
     Array(Box<Type>),
 }
 
-/// A number or bool: its schema name, Rust type, codec method, and size on the wire in bytes.
+/// A numeric or boolean type: its schema name, its Rust name (also the codec method), and its encoded size in bytes.
 #[derive(PartialEq)]
 pub(crate) struct Primitive {
     pub(crate) schema: &'static str,
@@ -77,7 +77,7 @@ impl Primitive {
     }
 }
 
-/// Reads a schema; `path` is for the messages of a panic.
+/// Parses a schema file. `path` is used only in panic messages.
 pub(crate) fn parse(text: &str, path: &str) -> Vec<Item> {
     let mut parser = Parser::default();
     for (number, line) in text.lines().enumerate() {
@@ -104,13 +104,12 @@ pub(crate) fn parse(text: &str, path: &str) -> Vec<Item> {
 #[derive(Default)]
 struct Parser {
     items: Vec<Item>,
-    /// The structs that enclose the current line, outermost first: their places in the message,
-    /// and the versions in which they are there.
+    /// The structs that enclose the current line, outermost first, as (index in the message, versions).
     enclosing: Vec<(usize, Range)>,
 }
 
 impl Parser {
-    /// A line that is not indented: a new item, or a message of the last one.
+    /// Parses an unindented line, which starts either a new item or a message of the current item.
     fn heading(&mut self, words: &[&str], at: &str) {
         let suffix = match words[0] {
             "api" => return self.items.push(parse_item(words, at)),
@@ -120,21 +119,21 @@ impl Parser {
             }
             "request" => "Request",
             "response" => "Response",
-            word => panic!("{at}: unknown word {word}"),
+            word => panic!("{at}: unknown keyword {word}"),
         };
         let item = self.items.last_mut();
-        let item = item.unwrap_or_else(|| panic!("{at}: no api or data yet"));
+        let item = item.unwrap_or_else(|| panic!("{at}: expected an `api` or `data` line first"));
         let top = Struct::new(format!("{}{suffix}", item.name));
         item.messages.push(Message { structs: vec![top] });
         self.enclosing = vec![(0, item.versions)];
     }
 
-    /// A line within a message: a field, or a struct for several fields.
+    /// Parses an indented line: a field, or the definition of a struct that several fields use.
     fn member(&mut self, words: &[&str], depth: usize, at: &str) {
         let item = self.items.last_mut();
-        let item = item.unwrap_or_else(|| panic!("{at}: no api or data yet"));
+        let item = item.unwrap_or_else(|| panic!("{at}: expected an `api` or `data` line first"));
         let message = item.messages.last_mut();
-        let message = message.unwrap_or_else(|| panic!("{at}: no message yet"));
+        let message = message.unwrap_or_else(|| panic!("{at}: expected a `request` or `response` line first"));
         self.enclosing.truncate(depth);
         assert!(self.enclosing.len() == depth, "{at}: indented too deep");
         let (parent, outer) = self.enclosing[depth - 1];
@@ -144,13 +143,13 @@ impl Parser {
             let field = parse_field(words, outer, at);
             assert!(
                 field.tag.is_none() || item.flexible.is_some_and(|v| v <= field.versions.lo),
-                "{at}: tagged in an inflexible version"
+                "{at}: tagged fields are allowed only in flexible versions"
             );
             let opened = (field.ty.struct_name().map(str::to_string), field.versions);
             message.structs[parent].fields.push(field);
             opened
         };
-        // Deeper lines, if any, are the fields of the struct that a field is of.
+        // Any more deeply indented lines that follow are the fields of this struct.
         if let Some(name) = opened {
             message.structs.push(Struct::new(name));
             self.enclosing.push((message.structs.len() - 1, versions));
@@ -225,12 +224,12 @@ fn parse_range(word: &str, outer: Range, at: &str) -> Range {
     let (lo, hi) = word.split_once('-').unwrap_or((word, word));
     let range = Range { lo: number(lo, outer.lo), hi: number(hi, outer.hi) };
     assert!(range.lo <= range.hi, "{at}: empty range {word}");
-    assert!(outer.lo <= range.lo && range.hi <= outer.hi, "{at}: {word} leaves its parent's range");
+    assert!(outer.lo <= range.lo && range.hi <= outer.hi, "{at}: version range {word} is outside its parent's range");
     range
 }
 
-/// A request and its response share a Rust module. Where both have a struct of one name, each is
-/// prefixed with the side it belongs to.
+/// Adds a `Request` or `Response` prefix to struct names that both messages of an API use, because the two share a Rust
+/// module.
 fn rename_clashing_structs(item: &mut Item) {
     if !item.is_api {
         return;
@@ -254,7 +253,7 @@ impl Struct {
 }
 
 impl Type {
-    /// The struct that the type is, or is an array of.
+    /// Returns the struct's name if this type is a struct or an array of structs.
     fn struct_name(&self) -> Option<&str> {
         match self {
             Type::Struct(name) => Some(name),
@@ -265,7 +264,7 @@ impl Type {
 }
 
 impl Message {
-    /// Drops what a field opened in passing, when its struct is defined by a `struct` line.
+    /// Removes the empty placeholder structs created for fields whose type is defined by a separate `struct` line.
     fn drop_empty_scopes(&mut self) {
         let top = self.structs.remove(0);
         self.structs.retain(|s| !s.fields.is_empty());
@@ -277,7 +276,7 @@ impl Message {
         found.unwrap_or_else(|| panic!("struct {schema_name} is used but not defined"))
     }
 
-    /// Whether the type borrows from what it was decoded from.
+    /// Returns true if decoded values of `ty` borrow from the input.
     pub(crate) fn borrows(&self, ty: &Type) -> bool {
         match ty {
             Type::String | Type::Bytes | Type::Records => true,
@@ -291,7 +290,7 @@ impl Message {
         s.fields.iter().any(|f| self.borrows(&f.ty))
     }
 
-    /// The Rust type, with `lifetime` as its argument where it borrows.
+    /// Returns the Rust type for `ty`, parameterised with `lifetime` if it borrows.
     pub(crate) fn rust(&self, ty: &Type, lifetime: &str) -> String {
         match ty {
             Type::Primitive(p) => p.rust.to_string(),
@@ -311,7 +310,7 @@ impl Message {
         }
     }
 
-    /// The fewest bytes a value takes at `version`: what bounds an array's claimed length.
+    /// Returns the minimum encoded size of `ty` in `version`. Used to validate declared array lengths.
     pub(crate) fn min_size(&self, ty: &Type, item: &Item, version: i16) -> usize {
         let flexible = item.is_flexible(version);
         match ty {
@@ -335,7 +334,7 @@ impl Message {
         body + usize::from(item.is_flexible(version))
     }
 
-    /// [`Message::min_size`] over every version, and at least one byte.
+    /// Returns the smallest [`Message::min_size`] over all versions, but at least 1.
     pub(crate) fn min_size_ever(&self, ty: &Type, item: &Item) -> usize {
         let versions = item.versions.lo..=item.versions.hi;
         versions.map(|v| self.min_size(ty, item, v)).min().unwrap_or(1).max(1)
@@ -357,7 +356,8 @@ impl Range {
         (self.lo..=self.hi).contains(&version)
     }
 
-    /// The Rust condition for `version` to be in this range, given that it is in `outer`.
+    /// Generates the condition that `version` is in this range, given that it is in `outer`. Returns `None` if that is
+    /// always true.
     pub(crate) fn condition(self, outer: Range) -> Option<String> {
         match (self.lo > outer.lo, self.hi < outer.hi) {
             (false, false) => None,
@@ -389,7 +389,8 @@ impl Field {
     }
 
     pub(crate) fn default_is_null(&self) -> bool {
-        // Kafka's generator starts a nullable field empty unless told `null`; records start null.
+        // In Kafka's generator, a nullable field defaults to empty unless the schema says `null`. Records default to
+        // null.
         self.default.as_deref() == Some("null") || (self.nullable.is_some() && self.ty == Type::Records)
     }
 

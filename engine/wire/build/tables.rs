@@ -1,4 +1,4 @@
-//! Writes the table of APIs, and generators of random messages for `tests/protocol_oracle.rs`.
+//! Generates the API table, and the random message generators for the `protocol_oracle` test.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ pub(crate) fn rust_api_key(items: &[Item]) -> String {
     line!(out, "#[repr(i16)]\npub enum ApiKey {{");
     for item in items {
         line!(out, "/// {}, versions {}.", item.name, doc_range(item.versions));
-        line!(out, "{} = {},", item.name, item.key.expect("an api has a key"));
+        line!(out, "{} = {},", item.name, item.key.expect("every API must have a key"));
     }
     line!(out, "}}");
     line!(out, "impl ApiKey {{");
@@ -31,10 +31,10 @@ pub(crate) fn rust_api_key(items: &[Item]) -> String {
         line!(out, "ApiInfo {{ name: \"{name}\", min: {lo}, max: {hi}, flexible: {first} }},");
     }
     line!(out, "];");
-    line!(out, "/// Key to place in `ALL` and `INFO`; 255 where there is no such API.");
+    line!(out, "/// Maps an API key to its index in `ALL` and `INFO`, or to 255 if the key is unknown.");
     let by_key: BTreeMap<i16, usize> =
-        items.iter().enumerate().map(|(i, item)| (item.key.expect("an api has a key"), i)).collect();
-    let last = *by_key.keys().next_back().expect("there are APIs");
+        items.iter().enumerate().map(|(i, item)| (item.key.expect("every API must have a key"), i)).collect();
+    let last = *by_key.keys().next_back().expect("the schema must define at least one API");
     line!(out, "const PLACE: [u8; {}] = [", last + 1);
     for key in 0..=last {
         line!(out, "{},", by_key.get(&key).copied().unwrap_or(255));

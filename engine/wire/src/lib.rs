@@ -1,7 +1,7 @@
-//! Kafka's formats: [`record`] knows batches, [`protocol`] frames and messages.
+//! Kafka's data formats: record batches in [`record`], and frames and messages in [`protocol`].
 //!
-//! Invariant: all of it is a pure function of bytes. A crate of its own, so that it is compiled once for all who use it,
-//! and fuzzed without the engine.
+//! Everything in this crate is a pure function of its input. It is a separate crate so that it is compiled once for all
+//! its users and can be fuzzed without the engine.
 
 pub mod protocol;
 pub mod record;

@@ -1,10 +1,9 @@
-//! The wire codec against another one.
+//! Differential tests of the wire codec against the `kafka-protocol` crate (the oracle).
 //!
-//! For every API, in every version, request and response, random messages are written by this
-//! codec, read and written again by the crate `kafka-protocol`, and must come out as the same
-//! bytes; and this codec must read back what it wrote. The random messages are generated from the
-//! schema too: a field at fault in the schema shows in the other codec's bytes, and a field that
-//! reader or writer forgets shows in the comparison with the original.
+//! For every request and response in every version, this codec encodes random messages. The oracle must decode and
+//! re-encode them to identical bytes, which detects errors in the schema. This codec must also decode them back to the
+//! original, which detects fields that its encoder or decoder omits. The random message generators are derived from the
+//! schema.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey as OracleKey;
@@ -16,12 +15,12 @@ include!(concat!(env!("OUT_DIR"), "/arbitrary.rs"));
 /// Random messages per API, version and direction.
 const ROUNDS: u64 = 24;
 
-/// A message of random content, in which only fields that the version has differ from default.
+/// Generates a random message. Fields that are absent from `version` keep their defaults.
 trait Arbitrary: Sized {
     fn arbitrary(r: &mut Random, version: i16) -> Self;
 }
 
-/// SplitMix64: a failure names its seed and is repeated by it.
+/// A SplitMix64 generator. Failures print the seed, so they can be reproduced.
 struct Random(u64);
 
 impl Random {
@@ -37,7 +36,7 @@ impl Random {
         (self.next() % bound as u64) as usize
     }
 
-    /// Bits of any width, so that small numbers, −1 and extremes all occur.
+    /// Returns a value of random bit width, so that small numbers, −1 and extremes all occur.
     fn bits(&mut self) -> u64 {
         match self.below(8) {
             0 => 0,
@@ -108,12 +107,12 @@ impl Random {
     }
 }
 
-/// What is tried, with all that is needed to try it again.
+/// Describes a test case in enough detail to reproduce it.
 fn case(name: &str, version: i16, seed: u64) -> String {
     format!("{name} version {version} seed {seed}")
 }
 
-/// Writes the message, reads it back, holds the two together, and hands out the bytes.
+/// Encodes a message, asserts that it decodes to the original, and returns the bytes.
 macro_rules! round_trip {
     ($type:ident, $message:expr, $version:expr, $case:expr) => {{
         let mut e = Encoder::new();
@@ -131,15 +130,15 @@ macro_rules! round_trip {
 
 macro_rules! through_oracle {
     ($name:ident, $kind:ident) => {
-        /// The oracle's bytes for a message that the oracle has read from ours.
+        /// Decodes `ours` with the oracle and returns the oracle's re-encoding.
         fn $name(api: OracleKey, ours: &Bytes, version: i16, tried: &str) -> Bytes {
             let mut input = ours.clone();
             let message = kafka_protocol::messages::$kind::decode(api, &mut input, version)
-                .unwrap_or_else(|e| panic!("{tried}: the oracle cannot read it: {e:#}"));
-            assert!(input.is_empty(), "{tried}: the oracle leaves {} bytes", input.len());
+                .unwrap_or_else(|e| panic!("{tried}: the oracle failed to decode the message: {e:#}"));
+            assert!(input.is_empty(), "{tried}: the oracle left {} bytes unread", input.len());
             let mut output = BytesMut::new();
             let written = message.encode(&mut output, version);
-            written.unwrap_or_else(|e| panic!("{tried}: the oracle cannot write it: {e:#}"));
+            written.unwrap_or_else(|e| panic!("{tried}: the oracle failed to encode the message: {e:#}"));
             output.freeze()
         }
     };
@@ -148,7 +147,7 @@ macro_rules! through_oracle {
 through_oracle!(request_through_oracle, RequestKind);
 through_oracle!(response_through_oracle, ResponseKind);
 
-/// The versions of all APIs together: one that drops out of the schema must be missed.
+/// Total number of versions over all APIs. Detects a version that is accidentally removed from the schema.
 const VERSIONS_IN_ALL: usize = 264;
 
 macro_rules! compare_with_oracle {
@@ -224,10 +223,10 @@ macro_rules! read_back_data {
 
 every_data!(read_back_data);
 
-/// Tries every cut of a valid message, which must be an error, and many changes, which may be one.
+/// Checks that truncated prefixes of a valid message fail to decode, and that random mutations do not panic.
 fn damage(mut bytes: Vec<u8>, r: &mut Random, decodes: impl Fn(&[u8]) -> bool) {
     for cut in 0..bytes.len().min(64) {
-        assert!(!decodes(&bytes[..cut]), "{cut} of {} bytes", bytes.len());
+        assert!(!decodes(&bytes[..cut]), "a message truncated to {cut} of {} bytes must not decode", bytes.len());
     }
     for _ in 0..32.min(bytes.len()) {
         let place = r.below(bytes.len());
@@ -238,8 +237,7 @@ fn damage(mut bytes: Vec<u8>, r: &mut Random, decodes: impl Fn(&[u8]) -> bool) {
 
 macro_rules! damage_all {
     ($($api:ident $request:ident $response:ident,)*) => {
-        /// Whatever a peer changes in a valid message, the decoder answers with a message or an
-        /// error; and with an error, whatever the peer cuts from its end.
+        /// Decoding a mutated message never panics, and decoding a truncated message always fails.
         #[test]
         fn damaged_messages_never_panic() {
             $({
@@ -248,13 +246,13 @@ macro_rules! damage_all {
                     let r = &mut Random(seed);
                     let mut e = Encoder::new();
                     $request::arbitrary(r, version).encode(&mut e, version);
-                    let bytes = e.finish_contiguous().expect("it is valid");
+                    let bytes = e.finish_contiguous().expect("the request must encode");
                     damage(bytes.into(), r, |bytes| {
                         $request::decode(&mut Decoder::new(bytes), version).is_ok()
                     });
                     let mut e = Encoder::new();
                     $response::arbitrary(r, version).encode(&mut e, version);
-                    let bytes = e.finish_contiguous().expect("it is valid");
+                    let bytes = e.finish_contiguous().expect("the response must encode");
                     damage(bytes.into(), r, |bytes| {
                         $response::decode(&mut Decoder::new(bytes), version).is_ok()
                     });
@@ -308,7 +306,7 @@ fn a_message_outlives_its_frame_once_it_is_static() {
         let kept: ProduceRequest<'static> = {
             let frame = round_trip!(ProduceRequest, message, 13, seed);
             let read = ProduceRequest::decode(&mut Decoder::new(&frame), 13);
-            read.expect("it was read before").into_static()
+            read.expect("the frame was already decoded once").into_static()
         };
         assert_eq!(kept, message);
     }
@@ -324,7 +322,7 @@ fn decoding_copies_neither_strings_nor_records() {
         message = ProduceRequest::arbitrary(&mut Random(message.timeout_ms as u64 + 1), 3);
     }
     let frame = round_trip!(ProduceRequest, message, 3, "borrowing");
-    let read = ProduceRequest::decode(&mut Decoder::new(&frame), 3).expect("it was read before");
+    let read = ProduceRequest::decode(&mut Decoder::new(&frame), 3).expect("the frame was already decoded once");
     for topic in &read.topic_data {
         assert!(matches!(topic.name, Cow::Borrowed(_)));
         for records in topic.partition_data.iter().filter_map(|p| p.records.as_ref()) {
@@ -337,7 +335,7 @@ fn decoding_copies_neither_strings_nor_records() {
 #[test]
 fn a_short_produce_that_claims_two_billion_topics_is_refused() {
     use wire::protocol::messages::ProduceRequest;
-    // No transactional id, acks, timeout, and the length of an array that never comes.
+    // A null transactional id, acks, a timeout, and an array length with no elements after it.
     let bytes = [0xff, 0xff, 0, 1, 0, 0, 0, 100, 0x7f, 0xff, 0xff, 0xff];
     let read = ProduceRequest::decode(&mut Decoder::new(&bytes), 8);
     let claimed = i32::MAX as usize;

@@ -1,13 +1,11 @@
-//! `journal-bench`: durable commits below the log, in a journal shared by all partitions (as the engine does
-//! it) against a file for each partition, on the real ring.
+//! `journal-bench` compares two ways to make commits durable on io_uring: one journal shared by all partitions, as in
+//! the engine, and one file per partition. No clients, records or logs are involved.
 //!
-//! Each partition commits one batch after the other: it appends, waits until the bytes are on stable storage,
-//! and goes on. With the journal, whoever is ready joins a group; with files, each commit is a write of its
-//! own, padded to whole blocks, with a flush of its own (RWF_DSYNC). Both write into files that were written
-//! before, so that no flush moves metadata, and both checksum what they write.
+//! Each partition appends a batch, waits until it is durable, and repeats. With the journal, concurrent commits share
+//! one commit group. With files, each commit is a separate write, padded to whole blocks and flushed with RWF_DSYNC.
+//! Both checksum their data and overwrite pre-written files, so flushes never update filesystem metadata.
 //!
-//! Rounds alternate between the two within one run, since a disk's speed changes from minute to minute.
-//! Nothing here knows clients, records or logs.
+//! A run alternates between the two layouts, because disk performance drifts from minute to minute.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -30,37 +28,38 @@ use hdrhistogram::Histogram;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Size of a file, for the journal's and for the partitions'.
+/// Size of each journal file in bytes.
 const JOURNAL_FILE_BYTES: u64 = 64 << 20;
 const PARTITION_FILE_BYTES: u64 = 8 << 20;
-/// Journal files that are there from the start, so that none is made while the clock runs.
+/// Number of journal files created up front, so that none is created during the measurement.
 const JOURNAL_FILES_READY: u32 = 4;
-/// Clock ticks in a second in `/proc`: fixed in Linux's interface (USER_HZ).
+/// Clock ticks per second in `/proc` (USER_HZ, fixed by the Linux ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Durable commits per second and processor time for each: one journal against a file per partition.
+/// Compare the throughput and CPU cost of durable commits: one shared journal versus one file per partition.
 ///
-/// Prints CSV. cpu_us_per_commit is this process's processor time; machine_cpu_us_per_commit is that of the
-/// whole machine, kernel threads and everybody else included. Latencies are from the append until durable.
+/// Prints CSV. cpu_us_per_commit is the CPU time of this process; machine_cpu_us_per_commit is that of the whole
+/// machine, including kernel threads and other processes. Latency is measured from the append until the data is
+/// durable.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "journal-bench", version)]
 struct Settings {
-    /// Directory for the files, which are removed at the end; on the disk to be measured
+    /// Directory on the disk to measure. The test files are removed afterwards
     #[arg(long, value_name = "DIR", default_value = "journal-bench-data")]
     dir: PathBuf,
-    /// Numbers of partitions to measure with; each has one commit under way
+    /// Partition counts to measure. Each partition has one commit in flight
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16,64")]
     partitions: Vec<usize>,
-    /// Bytes of one commit
+    /// Size of each commit
     #[arg(long, value_name = "BYTES", default_value_t = 170)]
     bytes: usize,
-    /// How long to measure each
+    /// Duration of each measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 2.0)]
     seconds: f64,
-    /// How long to run before measuring
+    /// Warm-up time before each measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
     warmup: f64,
-    /// How often to alternate between journal and files
+    /// Number of times to repeat the comparison
     #[arg(long, value_name = "N", default_value_t = 2)]
     rounds: usize,
 }
@@ -99,14 +98,14 @@ fn main() -> Result<()> {
 }
 
 fn validate(settings: &Settings) -> Result<()> {
-    ensure!(settings.partitions.iter().all(|n| (1..=1024).contains(n)), "--partitions are between 1 and 1024");
-    ensure!((1..=1 << 20).contains(&settings.bytes), "--bytes is between 1 and {}", 1 << 20);
-    ensure!(settings.seconds > 0.0 && settings.seconds <= 3600.0, "--seconds is above 0 and at most 3600");
-    ensure!((0.0..=3600.0).contains(&settings.warmup), "--warmup is between 0 and 3600");
+    ensure!(settings.partitions.iter().all(|n| (1..=1024).contains(n)), "--partitions must be between 1 and 1024");
+    ensure!((1..=1 << 20).contains(&settings.bytes), "--bytes must be between 1 and {}", 1 << 20);
+    ensure!(settings.seconds > 0.0 && settings.seconds <= 3600.0, "--seconds must be above 0 and at most 3600");
+    ensure!((0.0..=3600.0).contains(&settings.warmup), "--warmup must be between 0 and 3600");
     Ok(())
 }
 
-/// One measurement.
+/// The result of measuring one layout with one partition count.
 struct Outcome {
     seconds: f64,
     commits: u64,
@@ -131,10 +130,10 @@ fn print(round: usize, layout: Layout, partitions: usize, bytes: usize, outcome:
     );
 }
 
-#[allow(clippy::disallowed_methods, reason = "directories are made and removed while no clock runs")]
+#[allow(clippy::disallowed_methods, reason = "directories are created and removed outside the measurement")]
 fn measure(settings: &Settings, layout: Layout, partitions: usize) -> Result<Outcome> {
     let dir = settings.dir.join(format!("{}-{}", std::process::id(), layout.name()));
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let result = Arc::new(Mutex::new(None));
     let (place, settings, data) = (result.clone(), settings.clone(), dir.clone());
     let started = uring::run(vec![CoreSpec::new("journal-bench", None, Duration::ZERO)], move |io| {
@@ -181,13 +180,13 @@ async fn on_core(io: &Io, settings: &Settings, dir: &Path, layout: Layout, parti
     Ok(Outcome { seconds, commits: latencies_ns.len(), cpu_s, machine_cpu_s, latencies_ns })
 }
 
-/// What the partitions report to.
+/// Measurement state shared by the partition tasks.
 struct Meter {
-    /// Of the commits that became durable while `counting`.
+    /// Latencies of the commits that became durable while `counting` was set.
     latencies_ns: RefCell<Histogram<u64>>,
     counting: Cell<bool>,
     stop: Cell<bool>,
-    /// Partitions that have not ended.
+    /// Number of partition tasks still running.
     left: Cell<usize>,
     ended: Bell,
     error: RefCell<Option<anyhow::Error>>,
@@ -231,7 +230,7 @@ enum Commits {
 struct JournalCommits {
     journal: Journal,
     failure: DiskFailure,
-    /// Who waits for its partition's entry.
+    /// For each partition, the channel that signals when its pending commit is durable.
     waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>,
     offsets: RefCell<Vec<i64>>,
 }
@@ -280,20 +279,21 @@ impl JournalCommits {
     }
 }
 
-/// Tells the partitions of each durable group, and gives its file back: nothing else needs it here.
+/// Wakes the partitions in each durable commit group. Releases old journal files right away, since the benchmark never
+/// reads them.
 async fn settle(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>) {
     loop {
         let durable = journal.next_durable().await;
         for entry in &durable.group.entries {
             let sender = waiting.borrow_mut()[entry.id.partition as usize].take();
-            sender.expect("a partition waits for its one commit").send(());
+            sender.expect("every journal entry has a waiting partition").send(());
         }
         journal.release_before(durable.file_sequence);
         journal.dealt_with();
     }
 }
 
-/// Commits to a file for each partition, each with a write and a flush of its own.
+/// Commits to one file per partition, with a separate write and flush for each commit.
 struct FileCommits(RefCell<Vec<(File, u64)>>);
 
 impl FileCommits {
@@ -323,7 +323,7 @@ impl FileCommits {
     }
 }
 
-/// A file of `size` bytes that has been written and flushed.
+/// Creates a file of `size` bytes, fills it with zeros and flushes it.
 async fn written_file(io: &Io, path: &Path, size: u64) -> Result<File> {
     let file = io.open(path, OpenMode::Create).await.with_context(|| format!("cannot open {}", path.display()))?;
     file.allocate(0, size).await?;
@@ -338,26 +338,26 @@ async fn written_file(io: &Io, path: &Path, size: u64) -> Result<File> {
     Ok(file)
 }
 
-/// Processor seconds of this process, its io_uring workers included: utime and stime, fields 14 and 15.
+/// Returns this process's CPU time in seconds, including io_uring workers (utime and stime, fields 14 and 15).
 fn own_ticks() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").context("/proc/self/stat")?;
-    let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat has no command")?;
+    let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat has no command name field")?;
     sum(fields.split_whitespace().skip(11).take(2))
 }
 
-/// Processor seconds that the machine was not idle: all of `cpu` but idle and iowait.
+/// Returns the machine's busy CPU time in seconds: user, nice, system, irq and softirq.
 fn machine_ticks() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat").context("/proc/stat")?;
     let line = stat.lines().next().context("/proc/stat is empty")?;
     let fields: Vec<&str> = line.split_whitespace().collect();
-    ensure!(fields.len() > 7, "/proc/stat has no line for all processors");
+    ensure!(fields.len() > 7, "the first line of /proc/stat has too few fields");
     sum(fields[1..4].iter().chain(&fields[6..8]).copied())
 }
 
 fn sum<'a>(fields: impl Iterator<Item = &'a str>) -> Result<f64> {
     let mut ticks = 0.0;
     for field in fields {
-        ticks += field.parse::<f64>().context("a number of /proc")?;
+        ticks += field.parse::<f64>().context("invalid CPU time in /proc")?;
     }
     Ok(ticks / TICKS_PER_SECOND)
 }

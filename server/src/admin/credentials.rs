@@ -1,4 +1,4 @@
-//! How `corelog cluster` shows who it is: by the file that Kafka's tools take as `--command-config`.
+//! Client credentials for `corelog cluster`, read from the same `--command-config` file that Kafka's tools use.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::security::scope::{Scope, jaas_options};
 use crate::security::stores::{Stores, read_file};
 use crate::security::tls;
 
-/// By default there are none.
+/// The TLS and SASL settings of the admin client. The default is plaintext without authentication.
 #[derive(Default)]
 pub(crate) struct Credentials {
     pub tls: Option<Arc<ClientConfig>>,
@@ -20,7 +20,7 @@ pub(crate) struct Credentials {
 }
 
 pub(crate) struct Password {
-    /// PLAIN or SCRAM.
+    /// The SASL mechanism: PLAIN or SCRAM.
     pub mechanism: Mechanism,
     pub user: String,
     pub password: String,
@@ -30,11 +30,12 @@ pub(crate) struct Password {
 impl Credentials {
     pub(crate) fn read(path: &Path) -> Result<Credentials, String> {
         let configs = properties::parse(&read_file(path)?)?;
-        let (scope, of_file) = (Scope::of_all(&configs), |why| format!("{} is of no use: {why}", path.display()));
+        let (scope, of_file) = (Scope::of_all(&configs), |why| format!("Invalid client configuration {}: {why}", path.display()));
         let protocol = scope.text("security.protocol").map_or(Some(Protocol::Plaintext), Protocol::named);
-        let protocol = protocol.ok_or_else(|| of_file("its security.protocol is none of Kafka's".to_owned()))?;
+        let protocol = protocol.ok_or_else(|| of_file("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned()))?;
         let tls = protocol.has_tls().then(|| tls::client_config(&Stores::read(&scope)?).map(Arc::new));
-        let remedy = "it needs a sasl.mechanism of PLAIN or SCRAM, and a sasl.jaas.config with username and password";
+        let remedy = "SASL requires a sasl.mechanism of PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, and a sasl.jaas.config \
+             with username and password";
         let sasl = protocol.has_sasl().then(|| password(&scope).ok_or(remedy.to_owned()));
         Ok(Credentials { tls: tls.transpose().map_err(of_file)?, sasl: sasl.transpose().map_err(of_file)? })
     }

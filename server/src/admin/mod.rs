@@ -1,4 +1,4 @@
-//! A client of Kafka's admin APIs that waits for each answer. Every error is a sentence.
+//! A minimal blocking client for Kafka's admin APIs. Errors are messages for the operator.
 
 pub(crate) mod credentials;
 
@@ -26,13 +26,14 @@ use crate::security::sasl::Mechanism;
 use crate::security::sasl::scram::Login;
 
 const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
-/// Longer than a broker waits for a controller.
+/// Timeout for a response. Longer than the time a broker waits for the controller.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
 const LARGEST_ANSWER: usize = 1 << 30;
-/// A node counts as down that was heard so much earlier than the controller itself.
+/// A node counts as down if its last contact is at least this many milliseconds older than the active controller's own
+/// timestamp.
 const SILENT_MS: i64 = 2_000;
 
-/// A connection to one broker.
+/// An admin connection to one broker.
 pub(crate) struct Admin {
     address: String,
     stream: Box<dyn Duplex>,
@@ -41,24 +42,24 @@ pub(crate) struct Admin {
 trait Duplex: Read + Write {}
 impl<T: Read + Write> Duplex for T {}
 
-/// The quorum, as the active controller sees it.
+/// The state of the metadata quorum, as reported by the active controller.
 pub(crate) struct Quorum {
     pub leader: i32,
     pub term: i32,
-    /// One past the last committed offset.
+    /// The high watermark of the metadata log: one past the last committed offset.
     pub end: i64,
     pub nodes: Vec<QuorumNode>,
 }
 
-/// A disk that votes, or follows the metadata.
+/// A voter or observer, identified by its node id and directory id.
 pub(crate) struct QuorumNode {
     pub id: i32,
     pub directory_id: Uuid,
     pub is_voter: bool,
     pub is_heard: bool,
-    /// One past the last offset that it has applied.
+    /// One past the last metadata offset that the node has applied.
     pub end: i64,
-    /// Where other nodes reach a voter.
+    /// The inter-node address, which is reported only for voters.
     pub address: Option<String>,
 }
 
@@ -67,7 +68,7 @@ impl Quorum {
         self.nodes.iter().find(|node| node.id == id && node.is_voter)
     }
 
-    /// The disk without a vote that a node runs with. Those that it had before may still be named.
+    /// Returns the live observer entry of node `id`, ignoring stale entries for its earlier disks.
     pub(crate) fn observer(&self, id: i32) -> Option<&QuorumNode> {
         self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_heard)
     }
@@ -75,7 +76,7 @@ impl Quorum {
     fn of(response: &DescribeQuorumResponse<'_>) -> Result<Quorum, String> {
         outcome(response.error_code, response.error_message.as_deref())?;
         let state =
-            response.topics.iter().flat_map(|topic| &topic.partitions).next().ok_or("No quorum is described.")?;
+            response.topics.iter().flat_map(|topic| &topic.partitions).next().ok_or("The DescribeQuorum response contains no quorum state.")?;
         outcome(state.error_code, state.error_message.as_deref())?;
         let now_ms = state.current_voters.iter().map(|it| it.last_fetch_timestamp).max().unwrap_or(0);
         let address = |id| {
@@ -97,7 +98,7 @@ impl Quorum {
 }
 
 impl Admin {
-    /// To the first of these that takes a connection.
+    /// Connects and authenticates to the first reachable broker in `addresses`.
     pub(crate) fn connect(addresses: &[String], credentials: &Credentials) -> Result<Admin, String> {
         let mut failures = Vec::new();
         for address in addresses {
@@ -109,7 +110,7 @@ impl Admin {
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
-        Err(format!("No broker is reached ({}); see --bootstrap-server.", failures.join("; ")))
+        Err(format!("Cannot connect to any broker ({}); check --bootstrap-server.", failures.join("; ")))
     }
 
     fn log_in(&mut self, Password { mechanism, user, password, is_token }: &Password) -> Result<(), String> {
@@ -120,9 +121,9 @@ impl Admin {
             return self.token(format!("\0{user}\0{password}").into()).map(drop);
         };
         let mut nonce = [0; 16];
-        aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "The system gives no random numbers.")?;
+        aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "The system random number generator failed.")?;
         let login = Login::new(mechanism, user, *is_token, &Uuid(nonce).to_string());
-        let stranger = format!("{} does not prove that it knows the password.", self.address);
+        let stranger = format!("SCRAM authentication failed: the broker at {} did not prove that it knows the password.", self.address);
         let (last, verifier) = login.last(&self.token(login.first())?, password).ok_or(&stranger)?;
         if self.token(last)? == verifier { Ok(()) } else { Err(stranger) }
     }
@@ -133,7 +134,7 @@ impl Admin {
         })
     }
 
-    /// Gives what `read` makes of the answer.
+    /// Sends `request`, waits for the response and converts it with `read`.
     pub(crate) fn ask<'a, R: Request<'a>, T>(
         &mut self,
         request: &R,
@@ -144,7 +145,8 @@ impl Admin {
         let answer = self.exchange(&frame.concat());
         let failed = |error: &dyn std::fmt::Display| {
             format!(
-                "{} does not answer as a broker does: {error}. A listener with TLS or SASL needs the right --command-config.",
+                "No valid Kafka response from {}: {error}. If the listener uses TLS or SASL, check \
+                 --command-config.",
                 self.address
             )
         };
@@ -174,7 +176,7 @@ impl Admin {
         self.ask(&DescribeQuorumRequest { topics }, 2, |response| Quorum::of(&response))
     }
 
-    /// Without an address the controller takes that of the node's broker.
+    /// Sends AddRaftVoter. Without `address`, the controller uses the address from the node's broker registration.
     pub(crate) fn add_voter(&mut self, node: &QuorumNode, address: Option<&str>) -> Result<(), String> {
         let parse = |address| host_and_port(address).ok_or(format!("{address} is not HOST:PORT."));
         let listener = |(host, port): (String, u16)| Listener { name: "CONTROLLER".into(), host: host.into(), port };
@@ -196,7 +198,7 @@ impl Admin {
 }
 
 fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>> {
-    let mut result = Err(io::Error::other("it has no address"));
+    let mut result = Err(io::Error::other("the host name resolves to no address"));
     for address in address.to_socket_addrs()? {
         result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_PATIENCE));
     }
@@ -209,6 +211,6 @@ fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>>
 
 pub(crate) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {
     let name =
-        || format!("The broker answers {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
+        || format!("The broker returned {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
     if code == 0 { Ok(()) } else { Err(message.filter(|message| !message.is_empty()).map_or_else(name, str::to_owned)) }
 }

@@ -14,32 +14,35 @@ use crate::security::certificates::failed;
 use crate::security::stores::read_text;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// How long an authority lives.
+/// Validity of a generated CA certificate, in days.
 const AUTHORITY_DAYS: u32 = 3650;
-/// Clocks may be behind by so much.
+/// How far a certificate's start of validity is backdated, to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3600);
 
-/// What `corelog cert` is to make.
+/// Arguments of `corelog cert`.
 #[derive(Debug, Args)]
 pub struct Wanted {
-    /// Where the files go. An authority is made there, unless it has one: ca.pem, and ca.key, which no node or client needs
+    /// Output directory. A CA (ca.pem and ca.key) is created there unless one exists. Nodes and clients do not need
+    /// ca.key
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// A node, by the names and addresses that clients reach it by, such as a.example.org,10.0.0.1; may be repeated
+    /// Issue a node certificate for the host names and IP addresses that clients use to reach the node, such as
+    /// a.example.org,10.0.0.1. May be repeated
     #[arg(long, value_name = "HOST,...")]
     node: Vec<String>,
-    /// A client, whose principal is User:CN=NAME; may be repeated
+    /// Issue a client certificate for the principal User:CN=NAME. May be repeated
     #[arg(long, value_name = "NAME")]
     client: Vec<String>,
-    /// How long the certificates of nodes and clients hold
+    /// Validity of the node and client certificates, in days
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS)))]
     days: u32,
 }
 
-/// Makes them, and says what it has made. Those of the same names are replaced: so they are renewed.
+/// Generates the requested certificates and prints the files written. Existing files with the same names are replaced,
+/// which renews them.
 ///
 /// # Errors
-/// A sentence that says why not.
+/// If a name or the existing CA is invalid, or a file cannot be written.
 pub fn make(wanted: &Wanted) -> Result<(), String> {
     let is_name = |name: &str| {
         name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:_-@".contains(&byte))
@@ -48,16 +51,16 @@ pub fn make(wanted: &Wanted) -> Result<(), String> {
     let mut names =
         wanted.node.iter().flat_map(|hosts| hosts.split(',')).chain(wanted.client.iter().map(String::as_str));
     if let Some(name) = names.find(|name| !is_name(name)) {
-        return Err(format!("\"{name}\" is no name for a certificate; take up to 64 letters, digits and . : _ - @"));
+        return Err(format!("\"{name}\" is not a valid certificate name; use up to 64 letters, digits and . : _ - @"));
     }
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&wanted.dir);
-    made.map_err(|error| format!("{} cannot be made: {error}", wanted.dir.display()))?;
+    made.map_err(|error| format!("Cannot create {}: {error}", wanted.dir.display()))?;
     let (authority, authority_pem) = authority(&wanted.dir)?;
     for hosts in &wanted.node {
         let hosts: Vec<&str> = hosts.split(',').collect();
         let mut params = params(hosts[0], &[&hosts[..], &[NODE_NAME]].concat(), wanted.days)?;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
-        issue(&wanted.dir.join(format!("node-{}.pem", hosts[0])), &params, &authority, "for --tls-cert")?;
+        issue(&wanted.dir.join(format!("node-{}.pem", hosts[0])), &params, &authority, "node key and certificate for --tls-cert")?;
     }
     for name in &wanted.client {
         let mut params = params(name, &[], wanted.days)?;
@@ -72,12 +75,12 @@ pub fn make(wanted: &Wanted) -> Result<(), String> {
         let stores = stores.map(|(name, pem)| format!("ssl.{name}={}\n", pem.trim().replace('\n', "\\n"))).concat();
         let path = wanted.dir.join(format!("client-{name}.properties"));
         write(&path, &format!("security.protocol=SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n{stores}"))?;
-        println!("{}: the same, for --command-config and Java's clients", path.display());
+        println!("{}: client configuration for --command-config and Java clients", path.display());
     }
     Ok(())
 }
 
-/// That of the directory, and its certificate.
+/// Loads the CA in `dir`, creating it if absent. Returns the issuer and its certificate as PEM.
 fn authority(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), String> {
     let (certificate, key) = (dir.join("ca.pem"), dir.join("ca.key"));
     if !certificate.exists() && !key.exists() {
@@ -87,18 +90,18 @@ fn authority(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), String> {
         let pair = KeyPair::generate().map_err(failed)?;
         write(&key, &pair.serialize_pem())?;
         write(&certificate, &params.self_signed(&pair).map_err(failed)?.pem())?;
-        println!("{}: for --tls-ca and all clients, until {}", certificate.display(), params.not_after.date());
-        println!("{}: signs for all; keep it away from the nodes", key.display());
+        println!("{}: CA certificate for --tls-ca and all clients, valid until {}", certificate.display(), params.not_after.date());
+        println!("{}: CA private key; keep it secret and do not copy it to the nodes", key.display());
     }
     let (certificate, key) = (read_text(&certificate)?, read_text(&key)?);
     let issuer = KeyPair::from_pem(&key).and_then(|key| Issuer::from_ca_cert_pem(&certificate, key));
     Ok((
-        issuer.map_err(|error| format!("ca.pem and ca.key in {} are no authority: {error}", dir.display()))?,
+        issuer.map_err(|error| format!("ca.pem and ca.key in {} are not a valid CA: {error}", dir.display()))?,
         certificate,
     ))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the command has no core with an Io")]
+#[expect(clippy::disallowed_methods, reason = "this command runs without an Io")]
 fn params(name: &str, hosts: &[&str], days: u32) -> Result<CertificateParams, String> {
     let mut params =
         CertificateParams::new(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>()).map_err(failed)?;
@@ -112,7 +115,7 @@ fn params(name: &str, hosts: &[&str], days: u32) -> Result<CertificateParams, St
     Ok(params)
 }
 
-/// Writes a new key with its certificate, and gives both.
+/// Generates a key and a signed certificate, writes them to `path`, and returns both as PEM.
 fn issue(
     path: &Path,
     params: &CertificateParams,
@@ -122,12 +125,12 @@ fn issue(
     let key = KeyPair::generate().map_err(failed)?;
     let (certificate, key) = (params.signed_by(&key, authority).map_err(failed)?.pem(), key.serialize_pem());
     write(path, &format!("{key}{certificate}"))?;
-    println!("{}: {what}, until {}", path.display(), params.not_after.date());
+    println!("{}: {what}, valid until {}", path.display(), params.not_after.date());
     Ok((key, certificate))
 }
 
-/// For its owner alone, and whole or not at all: a broker may be reading it.
-#[expect(clippy::disallowed_methods, reason = "the command has no core with an Io")]
+/// Writes a file with mode 0600. The replacement is atomic, because a broker may be reading the file.
+#[expect(clippy::disallowed_methods, reason = "this command runs without an Io")]
 fn write(path: &Path, text: &str) -> Result<(), String> {
     let new = path.with_added_extension("new");
     drop(std::fs::remove_file(&new));

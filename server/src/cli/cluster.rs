@@ -1,7 +1,7 @@
-//! `corelog cluster` and `corelog metadata`: what an operator asks of a cluster.
+//! The `corelog cluster` and `corelog metadata` subcommands.
 //!
-//! A cluster that runs is asked by Kafka's admin APIs (`crate::admin`), so that Kafka's tools can do the same. One without a quorum is helped
-//! on the disk of a stopped node ([`engine::quorum::rescue`]).
+//! Commands for a running cluster use Kafka's admin APIs ([`admin`]), so Kafka's tools can do the same. Recovery
+//! commands work offline on the disk of a stopped node ([`engine::quorum::rescue`]).
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
@@ -16,52 +16,55 @@ use super::status;
 use crate::admin::{Admin, Quorum, QuorumNode};
 use crate::cli::log::on_own_core;
 
-/// What to do with a cluster.
+/// The subcommands of `corelog cluster`.
 #[derive(Debug, Subcommand)]
 pub enum OfCluster {
-    /// Show the nodes, the controller, and the partitions that are not whole
+    /// Show the nodes, the active controller, and any under-replicated or leaderless partitions
     Status {
-        /// Whom to ask.
+        /// How to connect to the cluster.
         #[command(flatten)]
         bootstrap: Bootstrap,
-        /// Write one JSON object
+        /// Print the status as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Give a node that runs a vote in the quorum
+    /// Add a running node to the controller quorum as a voter
     AddController {
-        /// Which.
+        /// The node to add.
         #[command(flatten)]
         node: Node,
-        /// Where other nodes reach it; needed for a node that is no broker
+        /// The node's inter-node address (its --cluster-advertise). Required if the node is not a broker
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
     },
-    /// Take a node's vote away
+    /// Remove a voter from the controller quorum
     RemoveController(Node),
-    /// Give the vote of a controller's lost disk to the blank one that it runs with now
+    /// Restore a controller's quorum vote after its disk was replaced. Start the node on the empty disk first
     ReplaceDisk(Node),
-    /// Make a stopped node blank again that has said in its log that its founding cannot succeed
+    /// Reset a stopped node after a failed attempt to form a new cluster. Use only if the node's log says that the
+    /// bootstrap cannot succeed
     AbortBootstrap(Stopped),
-    /// Say, before it is started, that one node's disk is an older copy (a snapshot, a backup): it gives up its vote and its seats
+    /// Mark a stopped node as restored from a snapshot or backup, before starting it. The node loses its quorum vote
+    /// (see replace-disk) and leaves every ISR until it has caught up
     MarkRestored(Stopped),
 }
 
-/// What to do with a node's metadata log.
+/// The subcommands of `corelog metadata`.
 #[derive(Debug, Subcommand)]
 pub enum OfMetadata {
-    /// Have a stopped controller go on as the only one, when most of them are lost for good; acknowledged changes may be lost
+    /// Make a stopped controller the only voter after a majority of the controllers is permanently lost. Acknowledged
+    /// changes may be lost
     ForceStandalone {
-        /// Which.
+        /// The surviving controller.
         #[command(flatten)]
         node: Stopped,
-        /// The cluster's id, instead of typing it when asked
+        /// Confirm with the cluster id instead of typing it at the prompt
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
     },
 }
 
-/// A node of a cluster that runs.
+/// Arguments that identify a node of a running cluster.
 #[derive(Debug, Args)]
 pub struct Node {
     /// The node's id
@@ -70,18 +73,18 @@ pub struct Node {
     bootstrap: Bootstrap,
 }
 
-/// A node that does not run.
+/// Arguments that identify a stopped node.
 #[derive(Debug, Clone, Args)]
 pub struct Stopped {
-    /// The node's data directory, or all of them
+    /// The node's data directory. If it has several, list them all
     #[arg(required = true, value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
 }
 
-/// Does it, and says so.
+/// Runs a `corelog cluster` subcommand and prints its result.
 ///
 /// # Errors
-/// A sentence that says why not.
+/// A message for the operator that explains the failure.
 pub fn cluster(command: OfCluster) -> Result<(), String> {
     match command {
         OfCluster::Status { bootstrap, json } => status::show(&bootstrap, json),
@@ -91,25 +94,27 @@ pub fn cluster(command: OfCluster) -> Result<(), String> {
         OfCluster::AbortBootstrap(node) => on_own_core(async move |io| {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
             rescue::abandon_founding(&io, &directory).await.map_err(|error| error.to_string())?;
-            println!("This node is blank again. Start it as before: the listed nodes found the cluster anew.");
+            println!("This node has been reset. Start it with the same options; the nodes in --controllers will \
+                 bootstrap the cluster again.");
             Ok(())
         }),
         OfCluster::MarkRestored(node) => on_own_core(async move |io| {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
             let id = rescue::mark_restored(&io, &directory).await.map_err(|error| error.to_string())?;
             println!(
-                "Start node {id} as before: it catches up. If it is a controller, then run `corelog cluster replace-disk {id}`.\n\
-                 That takes a majority of voters that are not marked; without one see `corelog metadata force-standalone`."
+                "Start node {id} with the same options, and it will catch up. If it is a controller, then \
+                 run `corelog cluster replace-disk {id}`.\nThis requires a majority of voters that are not \
+                 marked as restored; otherwise see `corelog metadata force-standalone`."
             );
             Ok(())
         }),
     }
 }
 
-/// Likewise.
+/// Runs a `corelog metadata` subcommand and prints its result.
 ///
 /// # Errors
-/// A sentence that says why not.
+/// A message for the operator that explains the failure.
 pub fn metadata(OfMetadata::ForceStandalone { node, confirm }: OfMetadata) -> Result<(), String> {
     on_own_core(async move |io| force_standalone(&io, &node, confirm).await)
 }
@@ -118,10 +123,10 @@ fn add_controller(node: &Node, address: Option<&str>) -> Result<(), String> {
     let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
     if quorum.voter(id).is_some() {
-        return Err(format!("Node {id} has a vote already; if it has a new disk, see `corelog cluster replace-disk`"));
+        return Err(format!("Node {id} is already a voter; if its disk was replaced, use `corelog cluster replace-disk`"));
     }
     let hint =
-        if address.is_none() { " A node that is no broker needs --address, its --cluster-advertise" } else { "" };
+        if address.is_none() { " If the node is not a broker, pass its --cluster-advertise address as --address" } else { "" };
     admin.add_voter(running(&quorum, id)?, address).map_err(|why| format!("{why}{hint}"))?;
     tell_voters(&mut admin)
 }
@@ -133,18 +138,19 @@ fn remove_controller(node: &Node) -> Result<(), String> {
     tell_voters(&mut admin)
 }
 
-/// The old vote goes first: it is never heard again, and would count against a majority.
+/// Transfers a controller's vote to its new disk. The old voter is removed first, because it will never respond again
+/// and would count against the majority.
 fn replace_disk(node: &Node) -> Result<(), String> {
     let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
     let old = dispensable(&quorum, id)?;
     if old.is_heard {
-        return Err(format!("Node {id} runs with the disk that has its vote"));
+        return Err(format!("Node {id} is running on the disk that holds its vote; there is nothing to replace"));
     }
     let new = running(&quorum, id)?;
     admin.remove_voter(old)?;
     let half_done =
-        |why| format!("{why} The old disk's vote is gone; `corelog cluster add-controller {id}` does the rest");
+        |why| format!("{why} The old disk's vote has been removed; run `corelog cluster add-controller {id}` to finish");
     admin.add_voter(new, old.address.as_deref()).map_err(half_done)?;
     tell_voters(&mut admin)
 }
@@ -152,17 +158,18 @@ fn replace_disk(node: &Node) -> Result<(), String> {
 fn running(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     quorum
         .observer(id)
-        .ok_or(format!("Node {id} does not follow the metadata; start it with the --controllers of this cluster"))
+        .ok_or(format!("Node {id} is not replicating the cluster metadata; start it with this cluster's --controllers"))
 }
 
-/// The voter, if a majority of the others is heard.
+/// Returns voter `id` if it is safe to remove, meaning that a majority of the other voters is up.
 fn dispensable(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
-    let voter = quorum.voter(id).ok_or(format!("Node {id} has no vote"))?;
+    let voter = quorum.voter(id).ok_or(format!("Node {id} is not a voter"))?;
     let others = || quorum.nodes.iter().filter(|node| node.is_voter && node.id != id);
     match 2 * others().filter(|node| node.is_heard).count() > others().count() {
         true => Ok(voter),
         false => Err(format!(
-            "Without node {id} no majority of the voters would be up; add one, or start those that are down"
+            "Removing node {id} would leave no majority of the voters running; first add a voter, or start \
+             those that are down"
         )),
     }
 }
@@ -178,12 +185,13 @@ async fn force_standalone(io: &Io, node: &Stopped, confirm: Option<String>) -> R
     let survivor = Survivor::open(io, &directory).await.map_err(|error| error.to_string())?;
     let (image, id) = (survivor.image(), survivor.node_id());
     println!(
-        "Node {id} has the metadata of cluster {} up to offset {}: {} topic(s), {} partition(s), the voters {:?}.\n\
-         Go on only if most of these voters are lost for good, and on one survivor only: that with the greatest offset.\n\
-         - Changes of the metadata that have not reached this node are undone. A partition that was moved meanwhile is back on its old\n  \
-           brokers, empty; its records stay in the directories of the new ones.\n\
-         - A partition whose ISR has shrunk unknown to this node may lose acknowledged records.\n\
-         - Every other node stops when it hears this one, and has no vote when it is started again.",
+        "Node {id} has the metadata of cluster {} up to offset {}: {} topic(s), {} partition(s), voters \
+         {:?}.\nContinue only if a majority of these voters is permanently lost, and only on the one \
+         survivor with the highest offset.\n- Metadata changes that did not reach this node are lost. A \
+         partition that was reassigned since then returns, empty, to\n  its old brokers; its records remain \
+         in the data directories of the new brokers.\n- A partition may lose acknowledged records if its ISR \
+         shrank without this node's knowledge.\n- Every other node stops when it makes contact with this \
+         one, and is not a voter after its restart.",
         image.cluster_id,
         image.offset,
         image.topics.size(),
@@ -191,15 +199,16 @@ async fn force_standalone(io: &Io, node: &Stopped, confirm: Option<String>) -> R
         image.voters.keys().collect::<Vec<_>>(),
     );
     let typed = confirm.unwrap_or_else(|| {
-        println!("Type the cluster's id to go on:");
+        println!("Type the cluster id to continue:");
         io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default()
     });
     if typed.trim() != image.cluster_id {
-        return Err("That is not the cluster's id; nothing is changed".to_owned());
+        return Err("The cluster id does not match; nothing was changed".to_owned());
     }
     survivor.force_standalone(io).await.map_err(|error| error.to_string())?;
     println!(
-        "Node {id} is the only voter. Start it as before, then give others a vote by `corelog cluster add-controller`."
+        "Node {id} is now the only voter. Start it with the same options, then add more voters with `corelog \
+         cluster add-controller`."
     );
     Ok(())
 }

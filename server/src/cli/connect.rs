@@ -7,13 +7,13 @@ use clap::Args;
 use crate::admin::Admin;
 use crate::admin::credentials::Credentials;
 
-/// Brokers to ask.
+/// Options for connecting to a running cluster.
 #[derive(Debug, Args)]
 pub struct Bootstrap {
-    /// Brokers of the cluster; the first that answers is asked
+    /// Brokers to connect to; the first reachable one is used
     #[arg(long, short, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
     bootstrap_server: Vec<String>,
-    /// A Kafka client's properties, for TLS with PEM and for SASL by PLAIN or SCRAM
+    /// Kafka client properties file with the TLS (PEM) and SASL (PLAIN or SCRAM) settings
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
 }

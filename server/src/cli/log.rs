@@ -1,6 +1,6 @@
-//! `corelog log`: what the files of a data directory hold, for a person. Nothing is changed or locked.
+//! The `corelog log` subcommands, which inspect a data directory without modifying or locking it.
 //!
-//! What is found comes from [`engine::inspect`]; here it is shown, as text or as a JSON object a line.
+//! [`engine::inspect`] reads the files. This module prints its results as text or as JSON lines.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
@@ -17,45 +17,46 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::config::shown;
 
-/// What to look at.
+/// The subcommands of `corelog log`.
 #[derive(Debug, Subcommand)]
 pub enum Look {
-    /// Show each partition as the newest checkpoint has it
+    /// Show the state of each partition as of the latest checkpoint
     Inspect(Directories),
-    /// Read everything, and say what is not as it was written; status 1 if anything is not
+    /// Read all data and report any corruption. Exits with status 1 if problems are found
     Verify(Directories),
-    /// Show what files hold: segments as kafka-dump-log --print-data-log does, indexes, journals, the metadata log
+    /// Print the contents of log segments (like kafka-dump-log --print-data-log), indexes, journal files or the
+    /// metadata log
     Dump(Files),
-    /// Show where the replay of each journal starts
+    /// Show the checkpoint of each write-ahead journal, where replay starts after a crash
     Checkpoint(Directories),
 }
 
-/// The data directories of a broker.
+/// Arguments of the subcommands that read a broker's data directories.
 #[derive(Debug, Args)]
 pub struct Directories {
-    /// The broker's data directory, or all of them
+    /// The broker's data directory. If it has several, list them all
     #[arg(default_value = "./corelog-data", value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
-    /// Write a JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
-/// Some files.
+/// Arguments of `corelog log dump`.
 #[derive(Debug, Args)]
 pub struct Files {
-    /// Files of a data directory, such as greetings-0/00000000000000000000.log
+    /// Files to print, such as greetings-0/00000000000000000000.log
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Leave the records out, and show batches alone
+    /// Print only the batch headers, without the records
     #[arg(long)]
     no_records: bool,
-    /// Write a JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
-/// A line as a JSON object, its values in their order.
+/// Serializes an output line as a JSON object, preserving the field order.
 struct Json<'a>(&'a Line);
 
 impl Serialize for Json<'_> {
@@ -74,7 +75,7 @@ impl Serialize for Json<'_> {
     }
 }
 
-/// Where lines go.
+/// Prints lines to standard output as text or JSON.
 struct Shown {
     out: BufWriter<io::Stdout>,
     json: bool,
@@ -85,7 +86,7 @@ impl Shown {
         Shown { out: BufWriter::new(io::stdout()), json }
     }
 
-    /// Whoever reads it may have had enough: then the work ends too.
+    /// Prints one line. Exits the process if the write fails, for example on a closed pipe.
     fn show(&mut self, line: &Line) {
         let written = match self.json {
             true => serde_json::to_writer(&mut self.out, &Json(line))
@@ -105,33 +106,33 @@ impl Shown {
     }
 }
 
-/// Looks, on a core of its own; gives the status of the process.
+/// Runs a `corelog log` subcommand and returns the exit code.
 ///
 /// # Errors
-/// A sentence that says what cannot be read.
+/// A message that names the file or directory that cannot be read.
 pub fn run(look: Look) -> Result<ExitCode, String> {
     on_own_core(async move |io| run_on(&io, &look).await)
 }
 
-/// Does a command's work with files.
+/// Runs `work` on a temporary single-core runtime, for commands that need an `Io`.
 ///
 /// # Errors
-/// Its own, or why there is no core.
+/// If `work` fails or the runtime cannot start.
 pub fn on_own_core<T: Send + 'static>(
     work: impl AsyncFnOnce(Io) -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     let (work, outcome) = (Arc::new(Mutex::new(Some(work))), Arc::new(Mutex::new(None)));
     let (core, of_core) = (CoreSpec::new("corelog-tool", None, Duration::ZERO), outcome.clone());
     let main = move |io: Io| {
-        let (work, outcome) = (work.lock().expect("no holder of the lock panics").take(), of_core.clone());
+        let (work, outcome) = (work.lock().expect("the work lock is not poisoned").take(), of_core.clone());
         async move {
-            let done = work.expect("there is one core")(io).await;
-            *outcome.lock().expect("no holder of the lock panics") = Some(done);
+            let done = work.expect("only one core runs the command")(io).await;
+            *outcome.lock().expect("the result lock is not poisoned") = Some(done);
         }
     };
     uring::run(vec![core], main).map_err(|error| error.to_string())?;
-    let done = outcome.lock().expect("no holder of the lock panics").take();
-    done.unwrap_or_else(|| Err("It was interrupted".to_owned()))
+    let done = outcome.lock().expect("the result lock is not poisoned").take();
+    done.unwrap_or_else(|| Err("The command was interrupted".to_owned()))
 }
 
 async fn run_on(io: &Io, look: &Look) -> Result<ExitCode, String> {
@@ -184,21 +185,21 @@ async fn verify(io: &Io, data_dirs: &[PathBuf], json: bool) -> Result<ExitCode, 
     }
     let found = found.map_err(cannot_read(shown(data_dirs)))?;
     lines.say(&match found {
-        0 => format!("{}: everything is as it was written.", shown(data_dirs)),
-        found => format!("{}: {found} findings.", shown(data_dirs)),
+        0 => format!("{}: no corruption found.", shown(data_dirs)),
+        found => format!("{}: {found} problem(s) found.", shown(data_dirs)),
     });
     Ok(if found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Says so if a broker runs on the directories, which it has locked.
+/// Prints a notice and returns true if a running broker has locked any of the directories.
 fn tell_of_broker(data_dirs: &[PathBuf]) -> bool {
     let Some(process) = data_dirs.iter().find_map(|data_dir| broker_of(data_dir)) else { return false };
-    eprintln!("A broker runs here (process {process}): what it has not checkpointed yet is left out.");
+    eprintln!("A broker is using this directory (process {process}); data written after its last checkpoint is skipped.");
     true
 }
 
-/// The process that has locked the directory, without asking for the lock.
-#[expect(clippy::disallowed_methods, reason = "the kernel's table of locks is no file of ours")]
+/// Returns the id of the process that has locked the directory, without trying to take the lock.
+#[expect(clippy::disallowed_methods, reason = "/proc/locks is not a data file")]
 fn broker_of(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("@lock")).ok()?.ino();
     let locks = String::from_utf8(std::fs::read("/proc/locks").ok()?).ok()?;

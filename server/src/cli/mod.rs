@@ -13,49 +13,48 @@ use self::cluster::{OfCluster, OfMetadata};
 use self::log::Look;
 use crate::config::Serve;
 
-const EXAMPLES: &str = "\
-Examples:
-  corelog                                     a broker on 127.0.0.1:9092, data in ./corelog-data
+const EXAMPLES: &str = "Examples:
+  corelog                                     run a broker on 127.0.0.1:9092 with data in ./corelog-data
   corelog --data-dir /var/lib/corelog --cores 0-3 --memory 8GiB
   corelog --data-dir /disk1/corelog --data-dir /disk2/corelog
   corelog cert certs --node a.example.org --client admin
   corelog --listen SSL://a.example.org:9092 --tls-cert certs/node-a.example.org.pem --tls-ca certs/ca.pem
-  corelog --config server.properties          as Kafka is configured
+  corelog --config server.properties          use an existing Kafka configuration
   corelog --set num.partitions=8 --set auto.create.topics.enable=false
   corelog --node-id 1 --controllers 1@a:9093,2@b:9093,3@c:9093 --listen SSL://a:9092 --tls-cert ... --tls-ca ...
-                                              one of three nodes that found a cluster
+                                              run node 1 of a three-node cluster
 
-Any Kafka client finds it at the address of --listen:
+Connect any Kafka client to the --listen address:
   kafka-console-producer.sh --bootstrap-server 127.0.0.1:9092 --topic greetings";
 
-/// A commit log that Kafka clients take for Apache Kafka: records are on stable storage before they are
-/// acknowledged, and each core works on its own.
+/// A Kafka-compatible broker that runs one thread per core and writes records to stable storage before acknowledging
+/// them.
 #[derive(Debug, Parser)]
 #[command(name = "corelog", version, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// What to do; `serve` if nothing is said.
+    /// The subcommand; `None` means `serve`.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// How to serve.
+    /// The broker flags, used when no subcommand is given.
     #[command(flatten)]
     pub serve: Serve,
 }
 
-/// What the binary can do.
+/// The subcommands of the `corelog` binary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a broker (what happens without a command)
+    /// Run a broker (the default command)
     #[command(after_help = EXAMPLES)]
     Serve(Box<Serve>),
-    /// Look into the files of a data directory; nothing is changed
+    /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
     Log(Look),
-    /// Show how a cluster is, and change its controllers
+    /// Show cluster status and manage the controller quorum
     #[command(subcommand)]
     Cluster(OfCluster),
-    /// Help a cluster that has lost most of its controllers
+    /// Recover the controller quorum, for example after losing a majority of the controllers
     #[command(subcommand)]
     Metadata(OfMetadata),
-    /// Make an authority, and certificates for nodes and clients
+    /// Create a certificate authority (CA) and TLS certificates for nodes and clients
     Cert(Wanted),
 }

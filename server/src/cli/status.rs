@@ -1,4 +1,5 @@
-//! `corelog cluster status`. It shows what can be had: also without a controller, and of brokers that do not answer.
+//! The `corelog cluster status` command. It reports as much as it can, even without an active controller or with
+//! unreachable brokers.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -13,9 +14,9 @@ use serde::Serialize;
 use super::connect::Bootstrap;
 use crate::admin::{Admin, Quorum, outcome};
 
-/// The table names no more partitions than these.
+/// Maximum number of unhealthy partitions listed in the table.
 const MOST_SHOWN: usize = 20;
-/// The type of a topic among resources.
+/// The config resource type code for topics.
 const TOPIC: i8 = 2;
 
 #[derive(Default, Serialize)]
@@ -41,9 +42,10 @@ struct Node {
     rack: Option<String>,
     leads: usize,
     replicas: usize,
-    /// Committed offsets that its replicas lack together, by what their leaders have last told them.
+    /// Total number of committed offsets by which the node's replicas lag, based on the high watermarks last received
+    /// from their leaders.
     replica_lag: Option<i64>,
-    /// Entries of the metadata that it has not applied.
+    /// Number of committed metadata entries that the node has not applied.
     metadata_lag: Option<i64>,
 }
 
@@ -66,14 +68,14 @@ pub(super) fn show(bootstrap: &Bootstrap, json: bool) -> Result<(), String> {
     status.count_under_min_isr(&mut admin)?;
     match admin.quorum() {
         Ok(quorum) => status.add_quorum(&quorum, &mut nodes),
-        Err(why) => eprintln!("corelog: the quorum is not known, and the rest may be old: {why}"),
+        Err(why) => eprintln!("corelog: cannot describe the controller quorum, so this status may be stale: {why}"),
     }
     for node in nodes.values_mut().filter(|node| node.state == "up") {
         node.replica_lag = node.address.clone().and_then(|address| replica_lag(address, bootstrap).ok());
     }
     status.nodes = nodes.into_values().collect();
-    let text = if json { serde_json::to_string(&status).expect("it has plain values") } else { status.table() };
-    // Whoever reads it may have had enough.
+    let text = if json { serde_json::to_string(&status).expect("the status is serializable as JSON") } else { status.table() };
+    // Ignore write errors, such as a closed pipe.
     writeln!(io::stdout(), "{text}").ok();
     Ok(())
 }
@@ -134,7 +136,7 @@ impl Status {
                     }));
                 }
             }
-            // The worst come first.
+            // Leaderless partitions first, then those with the smallest ISR.
             self.unhealthy_partitions
                 .sort_by_key(|it| (it.leader.is_some(), it.isr.len(), it.topic.clone(), it.partition));
             Ok(())
@@ -179,7 +181,7 @@ impl Status {
             (Some(id), Some(epoch), Some(offset)) => {
                 format!("controller {id} in epoch {epoch}, metadata at offset {offset}")
             }
-            _ => "no controller answers".to_owned(),
+            _ => "no controller is reachable".to_owned(),
         };
         let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
         let row = |it: &Node| {
@@ -207,7 +209,7 @@ impl Status {
             ));
         }
         if self.unhealthy_partitions.len() > MOST_SHOWN {
-            parts.push(format!("And {} more, which --json names.", self.unhealthy_partitions.len() - MOST_SHOWN));
+            parts.push(format!("And {} more; use --json to list them all.", self.unhealthy_partitions.len() - MOST_SHOWN));
         }
         parts.join("\n\n")
     }

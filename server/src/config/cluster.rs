@@ -1,4 +1,4 @@
-//! A node's place in its cluster, by `--controllers`, `--roles` and the flags for its ports.
+//! Builds a node's cluster configuration from `--controllers`, `--roles` and the cluster address flags.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use super::{Serve, host_and_port, listeners};
 use crate::security::listener::{ListenerConfig, Protocol};
 
 impl Serve {
-    /// How the node is part of a cluster, if it is; and whether it is a broker. The listeners become those that it has as such.
+    /// Returns the cluster configuration (`None` in single-node mode) and whether the node has the broker role. Also
+    /// updates `listeners`: a dedicated controller loses its broker listeners, and `--controller-listen` is appended.
     pub(super) fn cluster(
         &self,
         listeners: &mut Vec<ListenerConfig>,
@@ -23,7 +24,7 @@ impl Serve {
                 || self.controller_listen.is_some()
                 || self.cluster_secret.is_some()
             {
-                return Err("A node of a cluster needs --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
+                return Err("Cluster options require --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
             }
             if roles.is_some_and(|roles| roles != (true, true)) {
                 return Err(format!(
@@ -39,7 +40,8 @@ impl Serve {
         let listed = controllers.get(&node_id).map(String::as_str);
         if listed.is_some() && roles.is_some_and(|(_, is_controller)| !is_controller) {
             return Err(format!(
-                "Node {node_id} is in --controllers; add controller to --roles, or give it another --node-id."
+                "Node {node_id} is in --controllers but does not have the controller role; add controller to \
+                 --roles, or use another --node-id."
             ));
         }
         // Every node that relied on the default id would act as the only voter and bootstrap its own cluster.
@@ -51,7 +53,8 @@ impl Serve {
             ));
         }
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
-            format!("Node {node_id} is not in --controllers; give it an address for other nodes with --cluster-listen HOST:PORT.")
+            format!("Node {node_id} is not in --controllers; set its address for inter-node connections with \
+                 --cluster-listen HOST:PORT.")
         })?)?;
         let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
         let for_nodes = endpoint(
@@ -67,7 +70,8 @@ impl Serve {
             let protocol =
                 listeners::protocol_of(&name, configs).or((name == CONTROLLER_LISTENER).then_some(Protocol::Plaintext));
             let protocol = protocol.ok_or(format!(
-                "{name} in --controller-listen is none of PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL."
+                "Unknown protocol {name} in --controller-listen; expected PLAINTEXT, SSL, SASL_PLAINTEXT or \
+                 SASL_SSL."
             ))?;
             let named = host_and_port(&given).filter(|_| !address.ip().is_unspecified());
             let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((for_nodes.host, address.port())));
@@ -76,11 +80,11 @@ impl Serve {
         }
         if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
             return Err(
-                "A node of a cluster tells its ports before it listens on them; name them, and not 0.".to_owned()
+                "A cluster node advertises its ports before it binds them; use fixed ports, not 0.".to_owned()
             );
         }
         if listeners.iter().any(|it| it.address == listen) {
-            return Err(format!("Clients and other nodes both are to come to {listen}; give --listen another port."));
+            return Err(format!("A client listener and the inter-node listener both use {listen}; give --listen another port."));
         }
         Ok((
             Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
@@ -89,16 +93,17 @@ impl Serve {
     }
 }
 
-/// Reads `--roles`: whether it is a broker, and whether a controller.
+/// Parses `--roles` into `(is_broker, is_controller)`.
 pub(super) fn parse_roles(text: &str) -> Result<(bool, bool), String> {
     let roles: Vec<&str> = text.split(',').map(str::trim).collect();
     match roles.iter().all(|role| ["broker", "controller"].contains(role)) {
         true => Ok((roles.contains(&"broker"), roles.contains(&"controller"))),
-        false => Err(format!("--roles {text} is none of broker, controller and broker,controller.")),
+        false => Err(format!("--roles {text} is invalid; expected broker, controller, or broker,controller.")),
     }
 }
 
-/// Reads `--controllers`. Names are looked up when they are needed: the other nodes may not have theirs yet.
+/// Parses `--controllers` into addresses by node id. Host names are resolved later, because the other nodes may not be
+/// in DNS yet.
 fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
     let mut controllers = BTreeMap::new();
     for item in text.split(',').map(str::trim) {
@@ -109,7 +114,8 @@ fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
             format!("\"{item}\" in --controllers is not ID@HOST:PORT, for example 1@node1.example.org:9093.")
         })?;
         if controllers.values().any(|other| other == address) || controllers.insert(id, address.to_owned()).is_some() {
-            return Err(format!("The id or the address of {item} is twice in --controllers; give each node its own."));
+            return Err(format!("The id or address of {item} appears twice in --controllers; each node needs its own id and \
+                 address."));
         }
     }
     Ok(controllers)

@@ -1,4 +1,5 @@
-//! Which listeners there are, by `--listen` and `--advertise`, or by Kafka's `listeners` and its like.
+//! Builds the listener configuration from `--listen` and `--advertise`, or from Kafka's `listeners` and related
+//! configs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +11,8 @@ use crate::security::listener::{ListenerConfig, Protocol};
 use crate::security::node::METRICS_LISTENER;
 use crate::security::scope::{Configs, Scope};
 
-/// `[NAME://]HOST:PORT` as the name in capitals, if any, and the address. Kafka's empty host is every address.
+/// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. As in Kafka, an empty host means
+/// `0.0.0.0`.
 pub(super) fn split(listener: &str) -> (Option<String>, String) {
     let (name, address) = match listener.trim().split_once("://") {
         Some((name, address)) => (Some(name.to_ascii_uppercase()), address),
@@ -20,7 +22,8 @@ pub(super) fn split(listener: &str) -> (Option<String>, String) {
     (name, if is_of_all { format!("0.0.0.0{address}") } else { address.to_owned() })
 }
 
-/// That which `listener.security.protocol.map` gives the name, or which has that name.
+/// Returns the security protocol of listener `name`: its entry in `listener.security.protocol.map`, or else the
+/// protocol with that name.
 pub(super) fn protocol_of(name: &str, configs: &Configs) -> Option<Protocol> {
     let map = Scope::of_all(configs).list("listener.security.protocol.map");
     let mapped =
@@ -28,7 +31,7 @@ pub(super) fn protocol_of(name: &str, configs: &Configs) -> Option<Protocol> {
     Protocol::named(mapped.map_or(name, |(_, protocol)| protocol))
 }
 
-/// Those of a broker's clients. `resolve` gives the address to listen on.
+/// Builds the broker's client listeners. `resolve` converts `HOST:PORT` to the socket address to bind.
 pub(super) fn read(
     listen: &[String],
     advertise: &[String],
@@ -36,7 +39,7 @@ pub(super) fn read(
     resolve: impl Fn(&str) -> Result<SocketAddr, String>,
 ) -> Result<Vec<ListenerConfig>, String> {
     let name_of = |name: Option<String>| name.unwrap_or_else(|| Protocol::Plaintext.name().to_owned());
-    // With one listener there is no doubt which is meant.
+    // With a single listener, an unnamed advertised address refers to that listener.
     let only = if let [only] = listen { split(only).0 } else { None };
     let mut told: BTreeMap<String, String> =
         advertise.iter().map(|it| split(it)).map(|(name, at)| (name_of(name.or(only.clone())), at)).collect();
@@ -47,18 +50,21 @@ pub(super) fn read(
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         if !is_name || [CLUSTER_LISTENER, METRICS_LISTENER].contains(&name.as_str()) {
             return Err(format!(
-                "No listener can have the name \"{name}\"; take letters, digits, _ and -, and not {CLUSTER_LISTENER} or {METRICS_LISTENER}."
+                "Invalid listener name \"{name}\"; use only letters, digits, _ and -. The names \
+                 {CLUSTER_LISTENER} and {METRICS_LISTENER} are reserved."
             ));
         }
         if listeners.iter().any(|other| other.name() == name) {
             return Err(format!(
-                "Two listeners have the name {name}; give each its own, as NAME://HOST:PORT with listener.security.protocol.map."
+                "Two listeners are named {name}; give each a unique name with NAME://HOST:PORT and \
+                 listener.security.protocol.map."
             ));
         }
         let protocol = protocol_of(&name, configs).ok_or_else(|| {
-            format!("The listener {name} has no protocol; name it PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL, or set listener.security.protocol.map={name}:SSL.")
+            format!("The listener {name} has no security protocol; name it PLAINTEXT, SSL, SASL_PLAINTEXT or \
+                 SASL_SSL, or set listener.security.protocol.map={name}:SSL.")
         })?;
-        // Under TLS clients compare the name that they are told with the certificate's.
+        // Advertise the host name unresolved, because TLS clients check it against the certificate.
         let as_given = host_and_port(&given).map(|_| given).filter(|_| protocol.has_tls());
         let (host, port) = advertised("--advertise", told.remove(&name).or(as_given).as_deref(), address)?;
         listeners.push(ListenerConfig {
@@ -67,12 +73,13 @@ pub(super) fn read(
         });
     }
     match told.keys().next() {
-        Some(name) => Err(format!("{name} is advertised, and there is no such listener; see --listen.")),
+        Some(name) => Err(format!("{name} is advertised, but there is no such listener; add it with --listen.")),
         None => Ok(listeners),
     }
 }
 
-/// What others are told by the flag of that name: they connect to this address after the first one.
+/// Returns the host and port to advertise: `flag` if given, otherwise `listen`. Rejects wildcard addresses. `name` is
+/// the flag's name, for error messages.
 pub(super) fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> Result<(String, u16), String> {
     let (host, port) = match flag {
         Some(address) => host_and_port(address)
@@ -81,8 +88,8 @@ pub(super) fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> 
     };
     if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
-            "{host} stands for every address of this machine, and clients cannot connect to that: name the one they \
-             shall use with {name} HOST:PORT."
+            "{host} is a wildcard address, which clients cannot connect to; set a reachable address with \
+             {name} HOST:PORT."
         ));
     }
     Ok((host, port))

@@ -1,7 +1,7 @@
-//! A `server.properties` of Kafka, as it is.
+//! Support for unmodified Kafka `server.properties` files.
 //!
-//! The invariant: each of its settings acts, or is named in one warning, or refuses the start because leaving it out would let in
-//! whom Kafka keeps out.
+//! Invariant: no setting is silently ignored. Each one takes effect, is listed in a single warning, or prevents startup
+//! because ignoring it could grant access that Kafka would deny.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -16,11 +16,11 @@ use crate::security::scope::{Configs, Scope};
 const VOTERS: &str = "controller.quorum.voters";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
-/// Settings that begin so say who is let in, unless they are [`HARMLESS`].
+/// Prefixes of settings that control access, except for those matching [`IGNORABLE_PREFIXES`].
 const OF_SECURITY: [&str; 7] =
     ["ssl.", "sasl.", "security.", "authorizer.", "principal.", "create.topic.policy.", "alter.config.policy."];
 
-/// Those that are about a broker as a client of others.
+/// Prefixes of security settings that are safe to ignore, because they configure the broker's own outgoing connections.
 const HARMLESS: [&str; 12] = [
     "sasl.client.",
     "sasl.kerberos.",
@@ -36,30 +36,32 @@ const HARMLESS: [&str; 12] = [
     "security.protocol",
 ];
 
-/// Reads Java's format of properties: Latin-1, with `\uXXXX`.
+/// Parses the Java properties format: Latin-1 with `\uXXXX` escapes.
 ///
 /// # Errors
-/// Which line is not of it.
+/// A message with the number of the malformed line.
 pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
     let mut configs = Configs::new();
     let read = java_properties::PropertiesIter::new(bytes)
         .read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
     read.map(|()| configs).map_err(|error| {
-        format!("Line {} of the file is not as Java's properties are.", error.line_number().unwrap_or(0))
+        format!("Line {} of the file is not in Java properties format.", error.line_number().unwrap_or(0))
     })
 }
 
 impl Serve {
-    /// Takes what Kafka's file says where the command line says nothing, and leaves in it what acts under Kafka's names.
+    /// Fills unset flags from a `server.properties` file, and leaves in `file` only the broker configs that take
+    /// effect.
     pub(super) fn take_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         let dirs = [file.remove("log.dirs"), file.remove("log.dir")].into_iter().flatten().next();
         if let Some(dirs) = dirs.filter(|_| self.data_dir.is_empty()) {
             self.data_dir = dirs.split(',').map(|dir| dir.trim().into()).collect();
         }
-        // The warning below would show a key line by line.
+        // The warning below would otherwise log a private key line by line.
         if file.keys().any(|name| name.starts_with("-----")) {
             return Err(
-                "The file has PEM whose lines are taken for settings; end each but its last with \\.".to_owned()
+                "The configuration file has a multi-line PEM value whose lines are parsed as separate \
+                 settings; end each line except the last with \\.".to_owned()
             );
         }
         self.take_quorum(file)?;
@@ -67,7 +69,7 @@ impl Serve {
         for name in file.keys() {
             let meant = broker_configs::of_listener(name).unwrap_or(name);
             let begins_as = |beginnings: &[&str]| beginnings.iter().any(|beginning| meant.starts_with(beginning));
-            // That of a mechanism that there is not.
+            // Settings of the GSSAPI mechanism, which is not supported.
             let is_of_kerberos = meant.starts_with("gssapi.");
             match () {
                 () if config_docs::acts(meant) || meant == "principal.builder.class" => {}
@@ -81,22 +83,24 @@ impl Serve {
                 () if file[name].is_empty() => idle.push(name.clone()),
                 () => {
                     return Err(format!(
-                        "{name} has no counterpart here, and without it more might be allowed than is meant; take it out of the file if that is right."
+                        "{name} is not supported, and ignoring it could allow more than intended; remove it \
+                         from the configuration file if that is acceptable."
                     ));
                 }
             }
         }
         file.retain(|name, _| !idle.contains(name));
         if !idle.is_empty() {
-            // A word that is no config's name may be a secret that has slipped into a line of its own.
+            // A key that does not look like a config name may be a secret that ended up on its own line.
             let shown =
-                Vec::from_iter(idle.iter().map(|name| if name.contains('.') { name.as_str() } else { "(a word)" }));
-            tracing::warn!("these settings of the file have no effect here: {}", shown.join(", "));
+                Vec::from_iter(idle.iter().map(|name| if name.contains('.') { name.as_str() } else { "(redacted)" }));
+            tracing::warn!("these settings in the configuration file have no effect: {}", shown.join(", "));
         }
         Ok(())
     }
 
-    /// Kafka's controller listener is where nodes meet here, for replication too.
+    /// Translates Kafka's KRaft settings to the cluster flags. Kafka's controller listener becomes the inter-node
+    /// listener, which also carries replication.
     fn take_quorum(&mut self, file: &mut Configs) -> Result<(), String> {
         let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();
         let is_of_controllers =
@@ -124,7 +128,7 @@ impl Serve {
         let mut listeners = names.split(',').chain(between_brokers.iter().flatten().map(String::as_str));
         self.wants_secure_nodes =
             listeners.any(|name| protocol_of(name.trim(), file).is_some_and(|it| it != Protocol::Plaintext));
-        // Its stores are those of the port for nodes.
+        // The inter-node listener inherits the controller listener's keystore and truststore.
         let own = Scope::of(names.split(',').next().unwrap_or_default().trim(), file).own();
         let stores = crate::security::stores::CONFIGS.iter().filter(|name| !name.ends_with(".type"));
         let stores: Vec<_> = stores

@@ -1,10 +1,14 @@
-//! One connection: requests in, answers out, in the order of the requests.
+//! A client connection: reads requests and writes their responses in order.
 //!
-//! Two tasks share it. The reader cuts frames, waits until a request may start beside those under way, and
-//! starts it; the writer waits for the oldest answer and writes all that are ready. The invariants: answers
-//! leave in the order of their requests; consecutive Produce requests overlap, and so do consecutive Fetches,
-//! every other request starts when all before it are answered; a request's memory is reserved as its bytes arrive
-//! and given back with its answer. What a request means is for [`crate::dispatch`].
+//! Two tasks share a connection. The reader splits the stream into frames, waits until each request may run alongside
+//! those in flight, and passes it to [`crate::dispatch`]. The writer waits for the oldest response and writes it
+//! together with any others that are ready.
+//!
+//! Invariants:
+//! - Responses are sent in request order.
+//! - Consecutive Produce requests may run concurrently, as may consecutive Fetch requests. Any other request starts
+//!   only after all earlier ones have completed.
+//! - A request's memory is reserved as its bytes arrive and released when it completes.
 
 mod reader;
 mod room;
@@ -35,72 +39,72 @@ pub use room::{janitor, make_room};
 /// A connection's state, shared by its reader, its writer and its requests.
 pub struct Connection {
     broker: Rc<Broker>,
-    /// All of the core.
+    /// All connections of this core.
     all: Rc<Connections>,
     stream: Stream,
     client: Rc<Client>,
     window: RefCell<Window>,
-    /// Rings when the window changes.
+    /// Notified when `window` changes.
     changed: Bell,
-    /// When something last arrived or left.
+    /// When data was last received or sent.
     active: Cell<Instant>,
-    /// Since when the piece now being written has been waiting, if one is.
+    /// When the current socket write began; `None` if no write is in progress.
     writing_since: Cell<Option<Instant>>,
-    /// Since when the writer has been waiting for the oldest answer, or for its memory, if it is.
+    /// When the writer began waiting for the oldest response or for its memory; `None` if it is not waiting.
     awaiting_since: Cell<Option<Instant>>,
-    /// The memory of the answers that are being written.
+    /// The memory reservations of the responses being written.
     written_from: RefCell<Vec<Reservation>>,
-    /// What is to be written after the piece now being written.
+    /// Data queued after the current socket write.
     unwritten: RefCell<VecDeque<Bytes>>,
-    /// Whether that has memory of its own.
+    /// Whether `unwritten` has been copied out of shared buffers.
     has_own_memory: Cell<bool>,
-    /// What has arrived of a request, if only a part has.
+    /// Progress of the partially received request, if any.
     body: Cell<Option<Body>>,
-    /// The bytes of a request that has arrived and may not start yet, and since when it waits.
+    /// For a received request that cannot start yet: its size in bytes and when it began waiting.
     parked: Cell<Option<(usize, Instant)>>,
-    /// The bytes of the request that has started last.
+    /// Size in bytes of the most recently started request.
     last_started: Cell<usize>,
-    /// Whether it must make room for others.
+    /// Whether the connection has been evicted to free memory for others.
     is_cut: Cell<bool>,
-    /// Until when no request is taken from the client, for it has used too much.
+    /// End of the quota throttle period, during which no requests are read.
     muted_until: Cell<Instant>,
 }
 
-/// The requests under way, oldest first.
+/// The in-flight requests of a connection, oldest first.
 struct Window {
     queue: VecDeque<Started>,
-    /// Requests started and not answered; one of them may be in the writer's hands.
+    /// Number of requests started but not completed, including one that the writer may have taken from `queue`.
     unanswered: usize,
     unanswered_bytes: usize,
-    /// What the requests under way are, if there are any.
+    /// The concurrency class of the in-flight requests, if there are any.
     overlap: Overlap,
     reader_gone: bool,
     writer_gone: bool,
 }
 
-/// A request under way, with what it holds.
+/// An in-flight request: its pending response and its size in bytes.
 struct Started {
     pending: Pending,
     bytes: usize,
 }
 
-/// Why a connection ends.
+/// The reason a connection is closed.
 pub(crate) enum End {
-    /// The peer closed it, or it was cut.
+    /// The peer disconnected, or the broker shut the connection down.
     Closed,
-    /// What came is no request, or none that is served.
+    /// A request was rejected, for example as malformed or unsupported.
     Refused(HangUp),
-    /// What came is no frame.
+    /// A frame had an invalid length prefix.
     Frame(FrameError),
 }
 
-/// Serves a connection until its end.
+/// Authenticates an accepted connection and serves its requests until it closes.
 pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) {
     let client =
         Client::new(accepted.peer, broker.config.security.listeners[accepted.listener].clone(), all.next_number());
     let mut held = broker.core.accounts().nothing(accounts::Class::Connections);
     held.hold(connection_bytes(client.listener.tls.is_some()));
-    // In a box, or the connection would have the room for all its life.
+    // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.
     if let Some((stream, authenticator)) = Box::pin(authentication::begin(&broker, &client, stream)).await {
         serve_requests(Rc::new(Connection::new(broker.clone(), all, stream, client)), authenticator).await;
     }
@@ -176,7 +180,8 @@ impl Connection {
         }
     }
 
-    /// One line a second at most, from all connections of the core: what clients send must not fill the disk.
+    /// Logs why the connection is being closed. Limited to one line per second per core, so that clients cannot fill
+    /// the disk.
     fn complain(&self, why: &str) {
         if let Some(unsaid) = self.all.may_complain(self.broker.io().now()) {
             tracing::warn!(peer = %self.client.peer, unsaid, "connection closed: {why}");
@@ -238,8 +243,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits until the client may be heard again, or is gone. Nothing is read meanwhile: it is held back by what
-    /// its own machine buffers.
+    /// Waits until the throttle period ends or the client disconnects. Nothing is read in the meantime, so TCP
+    /// backpressure slows the client.
     async fn unmuted(&self) {
         let io = self.broker.io();
         while io.now() < self.muted_until.get() && self.client.presence() == Presence::Here {
@@ -249,7 +254,7 @@ impl Connection {
         }
     }
 
-    /// Takes no request for a while.
+    /// Stops reading requests for at least `time`, to enforce a quota.
     fn mute(&self, time: Duration) {
         if !time.is_zero() {
             let until = self.broker.io().now() + time;
@@ -257,7 +262,7 @@ impl Connection {
         }
     }
 
-    /// Waits until a request may start beside those under way.
+    /// Waits until a request of `bytes` bytes may run alongside those in flight. Fails if the connection closes first.
     async fn admit(&self, overlap: Overlap, bytes: usize) -> Result<(), End> {
         let admitted = || {
             let mut window = self.window.borrow_mut();
@@ -276,14 +281,15 @@ impl Connection {
         admitted
     }
 
-    /// Is over, and false, when others wait for memory for long, or the connection changes.
+    /// Returns false after the memory pressure interval, or earlier if the connection's state changes. Raced against a
+    /// wait for memory to trigger periodic checks.
     async fn waited(&self) -> bool {
         let rung = self.changed.rung_since(self.changed.rings());
         future::or(self.broker.io().sleep(limits::MEMORY_PATIENCE), rung).await;
         false
     }
 
-    /// The oldest request's answer; `None` when there are no more.
+    /// Waits for the response to the oldest request. Returns `None` once the reader has stopped and no requests remain.
     async fn oldest_answer(&self) -> Option<Answer> {
         let oldest = || {
             let mut window = self.window.borrow_mut();
@@ -296,7 +302,8 @@ impl Connection {
         self.awaiting_since.set(Some(self.broker.io().now()));
         let answer = started.pending.answer().await;
         let answer = match self.holds(accounts::Class::Answers) {
-            // It would wait for memory that later answers give back after it. It leaves with what it has had meanwhile.
+            // Waiting could deadlock: later responses hold memory that is released only after this one is sent. Fall
+            // back to the interim reservation.
             true => reserve_now(self.broker.core.accounts(), answer).unwrap_or_else(|answer| answer),
             false => with_memory(&self.broker, &self.client, answer).await,
         };
@@ -305,7 +312,7 @@ impl Connection {
         Some(answer)
     }
 
-    /// The oldest request's answer, if it is there and there is memory for it.
+    /// Returns the response to the oldest request if it is ready and its memory can be reserved without waiting.
     async fn ready_answer(&self) -> Option<Answer> {
         let mut started = self.window.borrow_mut().queue.pop_front()?;
         match future::poll_once(started.pending.answer()).await {
@@ -327,7 +334,7 @@ impl Connection {
         }
     }
 
-    /// Whether answers that are being written, or that lie behind the oldest, have memory of that class.
+    /// Returns true if any response being written or queued holds memory of `class`.
     fn holds(&self, class: accounts::Class) -> bool {
         self.written_from.borrow().iter().any(|held| held.holds(class))
             || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
@@ -341,7 +348,7 @@ impl Connection {
         self.changed.ring();
     }
 
-    /// Writes in pieces, each of which the peer must accept in time.
+    /// Writes `chunks` in pieces of limited size. The stall timeouts apply to each piece separately.
     async fn write(&self, chunks: Vec<Bytes>) -> std::io::Result<()> {
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
@@ -350,14 +357,15 @@ impl Connection {
             let Some(piece) = piece else { return Ok(()) };
             self.writing_since.set(Some(self.broker.io().now()));
             let written = self.stream.write(piece).await;
-            let began = self.writing_since.take().expect("set above");
+            let began = self.writing_since.take().expect("writing_since was set before the write");
             written?;
             self.active.set(self.broker.io().now());
             self.broker.io().stats().stages.respond.record(self.active.get().since(began));
         }
     }
 
-    /// Gives answers that wait after the piece being written memory of their own; gives the bytes copied.
+    /// Copies all queued response data out of shared buffers, except the piece being written. Returns the number of
+    /// bytes copied.
     fn copy_out(&self) -> usize {
         let mut copied = 0;
         if !self.has_own_memory.replace(true) {
@@ -384,14 +392,14 @@ impl Window {
     }
 }
 
-/// Writes answers until there are no more to come, or the peer takes no more.
+/// The writer task: sends responses in order until none remain, a write fails, or a response closes the connection.
 async fn write_answers(connection: Rc<Connection>) {
     while let Some(first) = connection.oldest_answer().await {
         let mut bytes = first.bytes();
         let mut close = first.close;
         let mut chunks = first.chunks;
         connection.written_from.borrow_mut().extend(first.held.into_iter().chain(first.meanwhile));
-        // Before the window says that the request is answered, so that none after it slips through.
+        // Mute before the reader sees that the request has completed, so that no later request escapes the throttle.
         connection.mute(first.throttle);
         while !close && bytes < limits::WRITE_BATCH_BYTES {
             let Some(more) = connection.ready_answer().await else { break };
@@ -417,7 +425,7 @@ async fn write_answers(connection: Rc<Connection>) {
     connection.changed.ring();
 }
 
-/// The next [`limits::WRITE_BYTES`] of `chunks`, or what there is.
+/// Removes up to [`limits::WRITE_BYTES`] bytes from the front of `chunks`. Returns `None` if `chunks` is empty.
 fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
     let mut piece = Vec::with_capacity(chunks.len().min(64));
     let mut room = limits::WRITE_BYTES;
@@ -432,13 +440,13 @@ fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
     (!piece.is_empty()).then_some(piece)
 }
 
-/// The connections of a core.
+/// The open client connections of one core.
 #[derive(Default)]
 pub struct Connections {
     open: RefCell<BTreeMap<u64, Weak<Connection>>>,
     next: Cell<u64>,
     complained: Cell<Option<Instant>>,
-    /// When slow ones were last made to make room.
+    /// When slow senders were last considered for eviction.
     cut_bodies_at: Cell<Option<Instant>>,
     unsaid: Cell<u64>,
 }
@@ -456,14 +464,15 @@ impl Connections {
         self.open.borrow_mut().remove(&number);
     }
 
-    /// How many are open.
+    /// Returns the number of open connections.
     pub(crate) fn count(&self) -> usize {
         self.open.borrow().len()
     }
 
-    /// What each connection may read before it knows how large the request is, which nobody has reserved memory for yet.
+    /// Returns how many bytes a connection may read before it knows the request's size. No memory is reserved for these
+    /// bytes yet.
     fn read_ahead(&self, broker: &Broker) -> usize {
-        // As much again as ordinary requests may hold, for all of them.
+        // Together, the connections may read ahead as much as the limit for ordinary requests.
         (broker.core.accounts().limit(accounts::Class::Received) / self.count().max(1)).max(*limits::READ_BYTES.start())
     }
 
@@ -471,14 +480,14 @@ impl Connections {
         self.open.borrow().values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Cuts all connections.
+    /// Closes all connections.
     pub fn close_all(&self) {
         for connection in self.list() {
             connection.stream.shutdown();
         }
     }
 
-    /// How many complaints went unsaid since the last one, if one may be said now.
+    /// Limits warnings to one per second. If one may be logged now, returns how many were suppressed since the last.
     fn may_complain(&self, now: Instant) -> Option<u64> {
         let soon = self.complained.get().is_some_and(|last| now.since(last) < Duration::from_secs(1));
         if soon {
@@ -496,8 +505,8 @@ mod tests {
 
     use super::*;
 
-    /// A buffer that is told of.
-    struct Watched(Vec<u8>, #[allow(dead_code, reason = "held for its count")] Arc<()>);
+    /// A buffer whose release can be observed through a weak reference.
+    struct Watched(Vec<u8>, #[allow(dead_code, reason = "held for its reference count")] Arc<()>);
 
     impl AsRef<[u8]> for Watched {
         fn as_ref(&self) -> &[u8] {
@@ -516,12 +525,12 @@ mod tests {
         let (first, first_buffer) = shared(1, limits::WRITE_BYTES / 2);
         let (second, second_buffer) = shared(2, limits::WRITE_BYTES);
         let mut chunks = VecDeque::from([first, second]);
-        let piece = next_piece(&mut chunks).expect("there is something");
+        let piece = next_piece(&mut chunks).expect("there is a first piece");
         assert_eq!(piece.iter().map(Bytes::len).collect::<Vec<_>>(), [limits::WRITE_BYTES / 2; 2]);
         assert_eq!(copy_out(&mut chunks), limits::WRITE_BYTES / 2);
         drop(piece);
         assert_eq!((first_buffer.strong_count(), second_buffer.strong_count()), (0, 0));
-        let rest = next_piece(&mut chunks).expect("there is more");
+        let rest = next_piece(&mut chunks).expect("there is a second piece");
         assert_eq!(rest, [vec![2; limits::WRITE_BYTES / 2]]);
         assert_eq!(next_piece(&mut chunks), None);
     }
@@ -531,7 +540,7 @@ mod tests {
         let (chunk, buffer) = shared(3, 100);
         let (sender, receiver) = engine::io::local::oneshot();
         let mut pending = Pending::Task(receiver);
-        assert_eq!(pending.copy_out(), 0, "it is not there yet");
+        assert_eq!(pending.copy_out(), 0, "the response is not ready yet");
         sender.send(Answer { chunks: vec![chunk], has_own_memory: false, ..Answer::nothing() });
         assert_eq!((pending.copy_out(), pending.copy_out()), (100, 0));
         assert_eq!(buffer.strong_count(), 0);

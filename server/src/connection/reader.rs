@@ -1,6 +1,6 @@
-//! From a stream to frames.
+//! Splits a connection's byte stream into request frames, without interpreting them.
 //!
-//! The invariant: memory is reserved for a frame as its bytes arrive, and not by what it announces. It does not know what a frame holds.
+//! Invariant: memory for a frame is reserved as its bytes arrive, not up front from its length prefix.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -15,19 +15,20 @@ use futures_lite::future;
 use super::{Connection, End};
 use crate::limits;
 
-/// Cuts the stream into frames.
+/// Reads length-prefixed frames from a connection.
 pub(super) struct Reader<'a> {
     connection: &'a Rc<Connection>,
     buffer: BytesMut,
-    /// How much to read at a time; follows the traffic.
+    /// Size of the next read in bytes; adapts to the traffic.
     size: usize,
-    /// Whether the last read was filled, so that there is probably more.
+    /// Whether the last read filled the buffer, which suggests that more data is waiting.
     was_filled: bool,
-    /// Memory reserved for the frame that has begun.
+    /// Memory reserved for the frame being received.
     held: Option<Reservation>,
-    /// When its first bytes came.
+    /// When the first bytes of the current frame arrived.
     began: Instant,
-    /// Whether its seat in the lobby stands for its memory: a stranger takes none of what known clients wait for.
+    /// Whether the client has yet to authenticate. Its handshake slot then covers its frames, so it cannot take request
+    /// memory from authenticated clients.
     pub(super) is_of_stranger: bool,
 }
 
@@ -37,7 +38,7 @@ impl<'a> Reader<'a> {
         Reader { connection, buffer, size: *limits::READ_BYTES.start(), was_filled, held, began, is_of_stranger }
     }
 
-    /// The next frame, of up to `max` bytes, with its memory.
+    /// Reads the next frame, of at most `max` bytes, and returns it with its memory reservation.
     pub(super) async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), End> {
         let connection = self.connection;
         loop {
@@ -52,10 +53,10 @@ impl<'a> Reader<'a> {
                 let first = if connection.body.get().is_some() { self.began } else { last };
                 connection.broker.io().stats().stages.receive.record(last.since(first));
                 connection.body.set(None);
-                let frame = next_frame(&mut self.buffer, max).map_err(End::Frame)?.expect("it has arrived");
-                let held = self.held.take().expect("its memory was reserved");
+                let frame = next_frame(&mut self.buffer, max).map_err(End::Frame)?.expect("the whole frame is in the buffer");
+                let held = self.held.take().expect("memory was reserved for the frame");
                 if self.buffer.is_empty() {
-                    // What is left of it would keep the whole from being freed, and its client may be muted for minutes.
+                    // The empty remainder would pin the whole allocation, and the client may be throttled for minutes.
                     self.buffer = BytesMut::new();
                 }
                 return Ok((frame, held));
@@ -70,7 +71,7 @@ impl<'a> Reader<'a> {
                     reading_since: None,
                 }));
             }
-            // What was promised comes first: who has it does not wait for more.
+            // Use up the existing reservation before waiting for more memory.
             let mut reserved = self.held.as_ref().map_or(0, Reservation::bytes);
             if reserved <= arrived {
                 reserved = size.min(arrived + self.piece(size));
@@ -80,7 +81,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// How much memory to reserve ahead of what arrives.
+    /// Returns how many bytes to reserve beyond those received, for a frame of `size` bytes.
     fn piece(&self, size: usize) -> usize {
         let broker = &self.connection.broker;
         if planted!(ReservedByAnnouncement) {
@@ -96,8 +97,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reserves `bytes` in all for the frame that has begun, which is `size` bytes long. If there is no room, those who
-    /// are slow make it; a client that is not slow has its turn.
+    /// Grows the reservation for the current frame, of length `size`, to `bytes`. While memory is short, slow
+    /// connections are evicted. Clients that are not slow take turns at being guaranteed memory, so partial frames
+    /// cannot deadlock.
     async fn hold(&mut self, size: usize, bytes: usize) -> Result<(), End> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, class_of(size));
@@ -117,7 +119,7 @@ impl<'a> Reader<'a> {
                 true
             });
             while !future::or(grown.as_mut(), connection.waited()).await {
-                // Others may wait for the place of a client that has hung up within its request.
+                // Stop waiting if the client disconnected mid-request, because others may be queued behind it.
                 let arrived = || self.buffer.len() + connection.stream.unread_bytes();
                 let is_left = connection.stream.peer_has_ended() && arrived() < PREFIX_BYTES + size;
                 if is_left || connection.is_cut.get() || connection.window.borrow().writer_gone {
@@ -133,13 +135,14 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Reads what there is, of a frame that has begun its next `piece` at most: there is no more memory for it yet.
+    /// Reads available data into the buffer. Within a frame, reads at most `piece` bytes, the amount for which memory
+    /// is reserved.
     async fn fill(&mut self, piece: Option<usize>) -> Result<(), End> {
         let connection = self.connection;
         let io = connection.broker.io();
         let mut size = self.size;
         if self.buffer.is_empty() && !self.was_filled {
-            // Nothing may come for long.
+            // The connection may stay idle for a long time, so keep its buffer small.
             size = size.min(limits::READ_BYTES_WHEN_QUIET);
         }
         let wanted = piece.unwrap_or_else(|| size.min(connection.all.read_ahead(&connection.broker)));
@@ -167,7 +170,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Reads twice as much next time if this read was filled, half as much if it came nearly empty.
+    /// Doubles the read size if this read filled the buffer, and halves it if less than a quarter was used.
     fn adapt(&mut self, read: usize, room: usize) {
         self.was_filled = read == room;
         let size = match read {
@@ -179,7 +182,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Requests of one class wait for memory with their like only.
+/// Returns the memory class for a request of `size` bytes. Requests compete for memory only within their class.
 pub(super) fn class_of(size: usize) -> accounts::Class {
     if planted!(ReservedByAnnouncement) {
         return accounts::Class::Received;
@@ -191,16 +194,16 @@ pub(super) fn class_of(size: usize) -> accounts::Class {
     }
 }
 
-/// A request of which only a part has arrived.
+/// Progress of a partially received request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Body {
     size: usize,
     arrived: usize,
-    /// Memory that it holds.
+    /// Bytes of memory reserved for the request so far.
     pub(super) held: usize,
-    /// How long its client was waited for.
+    /// Total time spent waiting for the client's data in completed reads.
     reading: Duration,
-    /// Since when it is, if it is.
+    /// When the current read began; `None` if no read is in progress.
     pub(super) reading_since: Option<Instant>,
 }
 
@@ -213,13 +216,13 @@ impl Body {
         self.reading + self.reading_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Bytes a second.
+    /// Returns the average receive rate in bytes per second.
     pub(super) fn rate(&self, now: Instant) -> u64 {
         let us = self.reading(now).as_micros().max(1) as u64;
         self.arrived as u64 * 1_000_000 / us
     }
 
-    /// Whether it will hold its memory for long.
+    /// Returns true if the request has stalled, or arrives so slowly that it will hold its memory for a long time.
     pub(super) fn is_slow(&self, now: Instant) -> bool {
         let rate = self.rate(now);
         let missing = self.size.saturating_sub(self.arrived) as u64;
@@ -227,7 +230,7 @@ impl Body {
         self.is_stalled(now) || self.reading(now) >= limits::MEMORY_PATIENCE && comes_slowly
     }
 
-    /// Whether nothing comes any more, however fast it came before.
+    /// Returns true if data has stopped arriving, regardless of the earlier rate.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.reading_since.is_some_and(|since| now.since(since) >= limits::STALLED_AFTER)
     }

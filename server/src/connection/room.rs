@@ -1,6 +1,7 @@
-//! Who has to go: connections that are idle or stand still, and those that are slow with memory that others wait for.
+//! Closes idle and stalled connections, and evicts slow connections that hold memory which others need.
 //!
-//! The invariant: before its own deadline nobody is cut unless memory is scarce ([`is_scarce`]), or somebody waits for it.
+//! Invariant: a connection is closed before its own timeout only if memory is scarce ([`is_scarce`]) or another request
+//! is waiting for memory.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::client::Presence;
 use crate::memory::is_scarce;
 use crate::{allocator, limits};
 
-/// Classes that never hold more than they may, whatever clients do.
+/// Memory classes that never exceed their limit, whatever clients do.
 const KEPT_STRICTLY: [accounts::Class; 7] = [
     accounts::Class::ReceivedSmall,
     accounts::Class::Received,
@@ -27,7 +28,8 @@ const KEPT_STRICTLY: [accounts::Class; 7] = [
     accounts::Class::Waiters,
 ];
 
-/// Cuts connections that are idle or stalled, and takes shared memory from those that stall.
+/// Periodic task that closes idle and stalled connections, and copies unread responses out of shared buffers. Also
+/// releases freed memory and ticks the audit log.
 pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
     let pace = Pace::new(broker.io());
     while !broker.is_stopping() {
@@ -37,19 +39,19 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
         if broker.io().core() == 0 {
             broker.config.security.audit.tick(broker.io().wall_clock_ms());
         }
-        // Those who wait for the memory of records do not ring.
+        // Fetches that wait for record memory do not signal memory pressure themselves.
         broker.wants_room.ring();
         let now = broker.io().now();
         let exceeded = broker.core.accounts().exceeded();
         debug_assert!(
             !exceeded.iter().any(|class| KEPT_STRICTLY.contains(class)),
-            "{exceeded:?} hold more than they may"
+            "memory classes {exceeded:?} exceed their limits"
         );
         for connection in all.list() {
             pace.spend(1).await;
             connection.look_for_end(now);
             if connection.is_overdue(now) {
-                tracing::debug!(peer = %connection.client.peer, "connection idle or stalled, closed");
+                tracing::debug!(peer = %connection.client.peer, "closing idle or stalled connection");
                 connection.stream.shutdown();
             } else if connection.is_unread_for(limits::SHARED_ANSWER_STALL, now) {
                 pace.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
@@ -61,8 +63,8 @@ pub async fn janitor(broker: Rc<Broker>, all: Rc<Connections>) {
 const OF_ANSWERS: [accounts::Class; 3] =
     [accounts::Class::AnswersSmall, accounts::Class::Answers, accounts::Class::AnswersWaiting];
 
-/// While others need memory of answers, ends connections whose answers stand still in it: a quarter of them at a time, those that do so
-/// longest first.
+/// Task that evicts connections with stalled responses while response memory is scarce. Each round closes a quarter of
+/// them, longest stalled first.
 pub async fn make_room(broker: Rc<Broker>, all: Rc<Connections>) {
     let scarce = || OF_ANSWERS.into_iter().filter(|class| is_scarce(broker.core.accounts(), *class));
     loop {
@@ -74,7 +76,8 @@ pub async fn make_room(broker: Rc<Broker>, all: Rc<Connections>) {
         still.sort_by_key(|connection| connection.stands_since());
         let quarter = still.len().div_ceil(4);
         for connection in still.into_iter().take(quarter) {
-            connection.complain("its answers are not read, or lie behind one that waits, and others need the memory");
+            connection.complain("response memory is low, and this client's responses are not being read or are queued behind a \
+                 waiting request");
             connection.cut();
         }
         broker.io().sleep(limits::MEMORY_PATIENCE).await;
@@ -82,9 +85,11 @@ pub async fn make_room(broker: Rc<Broker>, all: Rc<Connections>) {
 }
 
 impl Connections {
-    /// Ends connections whose requests stand still, for others wait for their memory; and those whose requests arrive slowly, or
-    /// wait behind another one of theirs or its answer, the slowest first, as long as these hold more than half of the class. Where all are slow
-    /// because there are so many, the rest moves on with the other half.
+    /// Frees request memory of `class` for waiting requests by evicting connections.
+    ///
+    /// Connections with a stalled request are always evicted. Those whose requests arrive slowly, or are queued behind
+    /// an earlier request or response, are evicted slowest first until they hold at most half of the class. If all
+    /// clients are slow merely because there are many, the remaining ones can then make progress.
     pub(super) fn cut_slow_bodies(&self, broker: &Broker, class: accounts::Class) {
         let now = broker.io().now();
         let recently = |last: Instant| now.since(last) < limits::MEMORY_PATIENCE;
@@ -107,7 +112,7 @@ impl Connections {
         let mut slow: Vec<_> = self
             .list()
             .into_iter()
-            // Of those that are alike the youngest go first.
+            // On a tie, evict the newest connection first.
             .rev()
             .filter_map(|connection| {
                 is_candidate(&connection).map(|(moves, rate, held)| (moves, rate, held, connection))
@@ -120,15 +125,16 @@ impl Connections {
                 break;
             }
             held_by_slow -= held;
-            connection.complain("its request comes or starts slowly, and others wait for the memory");
+            connection.complain("request memory is low, and this client's request is arriving slowly or is blocked behind an \
+                 earlier one");
             connection.cut();
         }
     }
 }
 
 impl Connection {
-    /// Memory that a request of this class keeps while it waits for another one of its client, which may wait for news; or for the memory
-    /// of answers, if that does not move: `answers_stand`.
+    /// Returns the bytes of `class` held by a blocked request. A request is blocked if it is queued behind one that may
+    /// wait for a long time, or if it needs response memory while `responses_stalled` is true.
     fn parked_bytes(&self, class: accounts::Class, answers_stand: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().overlap == Overlap::Produce;
         let starving =
@@ -137,7 +143,7 @@ impl Connection {
         (!waits_for_disk && now.since(since) >= limits::MEMORY_PATIENCE).then_some(bytes)
     }
 
-    /// Memory that requests of this class keep behind an answer that is left unread.
+    /// Returns the bytes of `class` held by requests queued behind a response that the client is not reading.
     fn unread_bytes(&self, class: accounts::Class, now: Instant) -> Option<usize> {
         let window = self.window.borrow();
         let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
@@ -145,30 +151,31 @@ impl Connection {
             .filter(|bytes| *bytes > 0 && self.is_unread_for(limits::ANSWER_STALL, now))
     }
 
-    /// Whether its client has taken nothing of an answer for so long.
+    /// Returns true if the current socket write has been blocked for at least `time`.
     fn is_unread_for(&self, time: Duration, now: Instant) -> bool {
         self.writing_since.get().is_some_and(|since| now.since(since) >= time)
     }
 
-    /// Whether a request of it has waited so long for the memory of large answers.
+    /// Returns true if a request has waited at least `time` for large-response memory.
     fn starves_for(&self, time: Duration, now: Instant) -> bool {
         self.client.starves_since.get().is_some_and(|since| now.since(since) >= time)
     }
 
-    /// Whether its client waits for the broker.
+    /// Returns true if the client is waiting for the broker: for a response, for memory, or for a throttle to end.
     fn is_waited_on(&self, now: Instant) -> bool {
         self.window.borrow().unanswered > 0 || self.client.starves_since.get().is_some() || now < self.muted_until.get()
     }
 
-    /// Since when none of its answers has moved, if one is due.
+    /// Returns when the writer last made progress, or `None` if no response is outstanding.
     fn stands_since(&self) -> Option<Instant> {
         self.writing_since.get().or(self.awaiting_since.get())
     }
 
-    /// Whether its answers have stood still in memory of that class for too long, if others need it.
+    /// Returns true if the connection's responses hold memory of `class` and have stalled long enough to justify
+    /// eviction under memory pressure.
     fn is_in_the_way(&self, class: accounts::Class, now: Instant) -> bool {
         let patience = match class {
-            // It may leave records unread between two polls.
+            // A consumer may legitimately leave records unread between polls.
             accounts::Class::Answers if self.client.is_consumer.get() && self.writing_since.get().is_some() => {
                 limits::WRITE_STALL
             }
@@ -178,8 +185,8 @@ impl Connection {
         self.stands_since().is_some_and(|since| now.since(since) >= patience) && self.holds(class)
     }
 
-    /// Looks whether the client is gone while a request waits for long: what it sent after that is not read meanwhile,
-    /// and so neither is its end.
+    /// Checks whether the client disconnected during a long-waiting request. The reader may not be reading at that
+    /// time, and would then miss the end of the stream.
     fn look_for_end(&self, now: Instant) {
         let waits = self.is_waited_on(now);
         let is_quiet = now.since(self.active.get()) >= limits::JANITOR_INTERVAL;
@@ -188,7 +195,7 @@ impl Connection {
         }
     }
 
-    /// Whether the connection has outstayed its welcome.
+    /// Returns true if a write, a partial request or the idle connection has exceeded its timeout.
     fn is_overdue(&self, now: Instant) -> bool {
         let quiet = now.since(self.active.get());
         let waits = self.is_waited_on(now);
@@ -197,7 +204,7 @@ impl Connection {
         stalled || in_body && quiet > limits::BODY_STALL || !waits && quiet > self.broker.limits.idle
     }
 
-    /// Ends the connection, for others need its memory.
+    /// Closes the connection to free its memory for others.
     fn cut(&self) {
         self.broker.io().stats().refusals.slow.add(1);
         self.is_cut.set(true);

@@ -1,6 +1,6 @@
-//! DescribeAcls, CreateAcls and DeleteAcls.
+//! Handlers for DescribeAcls, CreateAcls and DeleteAcls.
 //!
-//! Without an authorizer all of them answer SECURITY_DISABLED: an ACL that nobody would obey is not taken.
+//! Without an authorizer they all return SECURITY_DISABLED, so that no ACL is stored that would not be enforced.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,12 +25,12 @@ use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, sentence};
 use crate::security::changes;
 
-/// The code that stands for all of a set.
+/// Wire code of `ANY` in the enum fields of an ACL filter.
 const ANY: i8 = 1;
-/// The code of patterns that are about a resource (`PatternType.MATCH`).
+/// Wire code of `PatternType.MATCH`, which selects all patterns that apply to a resource name.
 const MATCH: i8 = 2;
 
-/// Whether the client may, and there is an authorizer to keep ACLs for.
+/// Checks that the client may perform `operation` on the cluster and that an authorizer is configured.
 fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))?;
     match broker.authorizer {
@@ -43,7 +43,7 @@ fn unknown<T>(what: &str, value: i8) -> Result<T, Refusal> {
     Err(Refusal::new(ErrorCode::InvalidRequest, format!("Invalid {what} {value}")))
 }
 
-/// What a filter's code means: `None` for all.
+/// Decodes an enum field of an ACL filter. Returns `None` for `ANY`.
 fn wanted<T>(what: &str, code: i8, from_code: impl Fn(i8) -> Option<T>) -> Result<Option<T>, Refusal> {
     match from_code(code) {
         _ if code == ANY => Ok(None),
@@ -52,7 +52,7 @@ fn wanted<T>(what: &str, code: i8, from_code: impl Fn(i8) -> Option<T>) -> Resul
     }
 }
 
-/// What messages say of a filter.
+/// An ACL filter as it appears in a request, before validation.
 struct WireFilter<'a> {
     kind: i8,
     name: Option<&'a str>,
@@ -83,10 +83,10 @@ impl WireFilter<'_> {
     }
 }
 
-/// Shows the ACLs that a filter means.
+/// Handles DescribeAcls: returns the ACLs that match a filter.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeAclsRequest<'_> = call.decode()?;
     let filter = WireFilter {
@@ -126,10 +126,10 @@ fn described(rule: &AclRule) -> AclDescription<'_> {
     }
 }
 
-/// Adds ACLs.
+/// Handles CreateAcls: validates the ACLs and submits the valid ones to the controller.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: CreateAclsRequest<'_> = call.decode()?;
     let allowed = may(broker, call, Operation::Alter);
@@ -143,7 +143,7 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let mut created = created.into_iter();
     let results: Vec<Result<(), Refusal>> = bindings
         .into_iter()
-        .map(|binding| binding.and_then(|_| created.next().expect("one result for each ACL")))
+        .map(|binding| binding.and_then(|_| created.next().expect("the controller returns one result per ACL")))
         .collect();
     let results = results.iter().map(|result| {
         let (error_code, error_message) = outcome(result);
@@ -173,10 +173,10 @@ fn binding(creation: &AclCreation<'_>) -> Result<AclBinding, Refusal> {
     })
 }
 
-/// Removes the ACLs that filters mean.
+/// Handles DeleteAcls: removes the ACLs that match the filters.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DeleteAclsRequest<'_> = call.decode()?;
     let allowed = may(broker, call, Operation::Alter);
@@ -204,7 +204,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let mut deleted = deleted.into_iter();
     let results: Vec<Result<Vec<AclBinding>, Refusal>> = filters
         .into_iter()
-        .map(|filter| filter.and_then(|_| deleted.next().expect("one result for each filter")))
+        .map(|filter| filter.and_then(|_| deleted.next().expect("the controller returns one result per filter")))
         .collect();
     let filter_results = results.iter().map(|result| {
         let (error_code, error_message) = outcome(result);
@@ -228,7 +228,7 @@ fn matching(binding: &AclBinding) -> DeleteAclsMatchingAcl<'_> {
     }
 }
 
-/// Asks the controller; nothing is asked of it for nothing.
+/// Submits an ACL change to the controller, skipping the round trip if it is empty.
 async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
     match &request {
         ControllerRequest::CreateAcls(bindings) if bindings.is_empty() => Some(ControllerReply::CreateAcls(Vec::new())),

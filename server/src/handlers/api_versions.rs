@@ -1,4 +1,4 @@
-//! ApiVersions: what is served; and SASL's requests where there is nothing to authenticate: they are only refused.
+//! The ApiVersions handler, and the handlers that reject SASL requests sent outside an authentication exchange.
 
 use engine::metadata::features::{self, FEATURES, Feature};
 use engine::metadata::image::MetadataImage;
@@ -13,14 +13,15 @@ use crate::apis::{Api, SERVED};
 use crate::broker::Broker;
 use crate::call::{Answer, Call, HangUp};
 
-/// From this version on a feature may be supported from level 0 (KAFKA-17011): older clients take that for an
-/// error.
+/// First ApiVersions version that may list features with a minimum level of 0. Older clients treat that as an error
+/// (KAFKA-17011).
 const TELLS_LEVEL_ZERO: i16 = 4;
 
-/// Tells what is served. A version that is not known is answered in version 0, with its body unread.
+/// Handles ApiVersions: lists the supported APIs and features. For an unsupported request version, skips the body and
+/// returns UNSUPPORTED_VERSION in a version 0 response.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     if !ApiKey::ApiVersions.versions().contains(&call.version) {
         let api_keys = vec![listed(ApiKey::ApiVersions)];
@@ -42,7 +43,7 @@ pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     })
 }
 
-/// Whether it is told what is served, and so need not ask again.
+/// Returns true if this ApiVersions request will succeed, so the client has no reason to retry it.
 pub fn is_understood(call: &Call) -> bool {
     ApiKey::ApiVersions.versions().contains(&call.version)
         && call.decode().is_ok_and(|request| has_names(&request, call.version))
@@ -68,7 +69,7 @@ fn supported_features(version: i16) -> Vec<SupportedFeatureKey<'static>> {
     told.map(key).collect()
 }
 
-/// Level 0 is not told.
+/// Returns the finalized feature levels, omitting features at level 0.
 fn finalized_features(image: &MetadataImage) -> Vec<FinalizedFeatureKey<'static>> {
     let levels = FEATURES.iter().map(|feature| (feature.name, features::level(image, feature.name)));
     let key = |(name, level)| FinalizedFeatureKey {
@@ -79,26 +80,28 @@ fn finalized_features(image: &MetadataImage) -> Vec<FinalizedFeatureKey<'static>
     levels.filter(|(_, level)| *level > 0).map(key).collect()
 }
 
-/// Letters and digits, with `-` and `.` between them (KIP-511).
+/// Returns true for a valid client software name or version: letters and digits, with `-` and `.` allowed except at the
+/// ends (KIP-511).
 fn is_software_name(name: &str) -> bool {
     let inner = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
     let outer = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     name.chars().all(inner) && outer(name.chars().next()) && outer(name.chars().next_back())
 }
 
-/// Refuses: this listener has no SASL, or the client has a session that it cannot renew now.
+/// Rejects SaslHandshake with ILLEGAL_SASL_STATE. Reached only if the listener does not use SASL or the client may not
+/// re-authenticate now.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn sasl_handshake(call: &Call) -> Result<Answer, HangUp> {
     let _: SaslHandshakeRequest<'_> = call.decode()?;
     call.answer(&SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState.code(), ..Default::default() })
 }
 
-/// Refuses, as [`sasl_handshake`] does.
+/// Rejects a SaslAuthenticate sent outside a SASL exchange with ILLEGAL_SASL_STATE, like [`sasl_handshake`].
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn sasl_authenticate(call: &Call) -> Result<Answer, HangUp> {
     let _: SaslAuthenticateRequest = call.decode()?;
     call.answer(&SaslAuthenticateResponse {

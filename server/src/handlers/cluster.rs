@@ -1,4 +1,5 @@
-//! What is asked of the cluster as a whole: elections, reassignments, features, brokers.
+//! Handlers for cluster administration: leader elections, partition reassignments, feature updates and broker
+//! unregistration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -32,17 +33,17 @@ use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, sentence};
 use crate::security::changes;
 
-/// One more than a topic's name may have.
+/// Length to which topic names are truncated. One more than the longest valid name, so a truncated name stays invalid.
 const MOST_NAME_BYTES: usize = 250;
-/// So many partitions are passed for a cost of one (see [`Pace`]).
+/// Partitions scanned per unit of [`Pace`] cost.
 const PARTITIONS_PER_COST: usize = 16;
 
-/// The refusal of who may not do that to the cluster.
+/// Checks that the client may perform `operation` on the cluster resource.
 pub(super) fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
 }
 
-/// Asks the controller for something that has no items.
+/// Submits a controller request that has a single overall result.
 pub(super) async fn have_done(
     broker: &Broker,
     call: &Call,
@@ -54,7 +55,8 @@ pub(super) async fn have_done(
     }
 }
 
-/// Has the controller change so many partitions, unless all are refused; gives Kafka's error and message for each.
+/// Submits a change of `count` partitions to the controller and returns each partition's error code and message. If
+/// `request` is an error, all partitions get that error.
 async fn change_partitions(
     broker: &Broker,
     call: &Call,
@@ -73,19 +75,20 @@ async fn change_partitions(
     Ok(results.into_iter().map(move |result| result.map_or_else(told, |()| (ErrorCode::None.code(), None))))
 }
 
-/// No topic has a longer name, and one is repeated for each of its partitions.
+/// Copies a topic name, truncating it if it is too long to be valid. This limits memory use, because the name is copied
+/// for each partition.
 fn bounded(name: &str) -> String {
     name[..name.floor_char_boundary(MOST_NAME_BYTES)].to_owned()
 }
 
-/// Elects leaders.
+/// Handles ElectLeaders: runs preferred or unclean leader elections.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn elect_leaders(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ElectLeadersRequest<'_> = call.decode()?;
     let image = broker.image();
-    // Version 0 knows preferred elections alone.
+    // Version 0 supports only preferred elections.
     let kind =
         if call.version == 0 { Some(ElectionType::Preferred) } else { ElectionType::from_code(request.election_type) };
     let kind = may(broker, call, Operation::Alter)
@@ -114,7 +117,7 @@ pub async fn elect_leaders(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     call.answer(&ElectLeadersResponse { error_code, replica_election_results, ..Default::default() })
 }
 
-/// Of all partitions, those for which an election is needed.
+/// Returns all partitions that need an election of type `kind`, grouped by topic.
 async fn in_need<'i>(image: &'i MetadataImage, kind: ElectionType, pace: &Pace) -> Vec<(Str<'i>, Vec<i32>)> {
     let mut topics = Vec::new();
     for topic in image.topics.values() {
@@ -129,10 +132,10 @@ async fn in_need<'i>(image: &'i MetadataImage, kind: ElectionType, pace: &Pace) 
     topics
 }
 
-/// Moves partitions to other brokers.
+/// Handles AlterPartitionReassignments: starts or cancels moving replicas between brokers.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AlterPartitionReassignmentsRequest<'_> = call.decode()?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
@@ -173,10 +176,10 @@ pub async fn alter_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Ans
     })
 }
 
-/// The reassignments that are under way, as this broker knows them.
+/// Handles ListPartitionReassignments: lists the reassignments in progress, according to this broker's metadata.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub async fn list_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ListPartitionReassignmentsRequest<'_> = call.decode()?;
     let (allowed, image, pace) = (may(broker, call, Operation::Describe), broker.image(), Pace::new(broker.io()));
@@ -205,10 +208,10 @@ pub async fn list_reassignments(broker: &Rc<Broker>, call: &Call) -> Result<Answ
     call.answer(&ListPartitionReassignmentsResponse { error_code, error_message, topics, ..Default::default() })
 }
 
-/// Finalises levels of features.
+/// Handles UpdateFeatures: changes the finalized feature levels.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn update_features(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: UpdateFeaturesRequest<'_> = call.decode()?;
     let result = match may(broker, call, Operation::Alter) {
@@ -258,10 +261,10 @@ async fn finalise(
     }
 }
 
-/// Forgets a broker that is gone for good.
+/// Handles UnregisterBroker: removes the registration of a decommissioned broker.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn unregister_broker(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: UnregisterBrokerRequest = call.decode()?;
     let result = match may(broker, call, Operation::Alter) {

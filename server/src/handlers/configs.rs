@@ -1,4 +1,4 @@
-//! DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources.
+//! Handlers for DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,19 +29,20 @@ use crate::security::node::{is_of_security, is_of_stores};
 use crate::security::tls::Tls;
 use crate::security::{changes, reload};
 
-/// `AlterConfigOp.OpType` of a change that takes a value back.
+/// Wire code of `AlterConfigOp.OpType.DELETE`.
 const DELETE: i8 = 1;
-/// What it costs to describe a resource (see [`Pace`]).
+/// The [`Pace`] cost of describing one resource.
 const DESCRIBE_COST: usize = 50;
-/// Who asks for more has a turn alone: each takes some 10 kB until the answer is written down.
+/// A DescribeConfigs request with more resources than this runs exclusively, because each takes about 10 kB until the
+/// response is encoded.
 const FEW_RESOURCES: usize = 100;
 
-/// What decides all that is shown of a resource: it is the same for others with the same origin.
+/// Cache key for a resource's described configs. Resources with equal keys have identical descriptions.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Origin<'a> {
-    /// The settings of a topic.
+    /// A topic, identified by its config overrides.
     Topic(&'a BTreeMap<String, String>),
-    /// The resource itself.
+    /// Any other resource, identified by type and name.
     Resource(i8, &'a str),
 }
 
@@ -55,10 +56,10 @@ impl<'a> Origin<'a> {
     }
 }
 
-/// Shows configs.
+/// Handles DescribeConfigs: returns the configs of the requested resources.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeConfigsRequest<'_> = call.decode()?;
     let image = broker.image();
@@ -67,7 +68,7 @@ pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         true => turn_to_tell_alone(broker).await,
         false => turn_to_tell(broker).await,
     };
-    // What many resources have in common is looked up once, and written once: most topics have no settings of their own.
+    // Identical descriptions are built and encoded only once. Most topics have no overrides.
     let mut known: BTreeMap<Origin<'_>, Shared<DescribeConfigsResourceResult<'_>>> = BTreeMap::new();
     let mut results = Vec::with_capacity(request.resources.len());
     for asked in &request.resources {
@@ -104,7 +105,7 @@ pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&DescribeConfigsResponse { results, ..Default::default() })
 }
 
-/// The entries that are asked for: all if none is named.
+/// Returns the `entries` that the request names, or all of them if it names none.
 async fn asked_for(asked: &DescribeConfigsResource<'_>, entries: Vec<ConfigEntry>, pace: &Pace) -> Vec<ConfigEntry> {
     let Some(keys) = asked.configuration_keys.as_deref().filter(|keys| !keys.is_empty()) else { return entries };
     let mut entries: BTreeMap<String, ConfigEntry> =
@@ -136,10 +137,10 @@ fn shown_entry(entry: ConfigEntry, synonyms: bool, documentation: bool) -> Descr
     }
 }
 
-/// Replaces all configs of resources.
+/// Handles AlterConfigs: replaces all dynamic configs of each resource.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: alter_configs::AlterConfigsRequest<'_> = call.decode()?;
     let resources = request.resources.iter().map(|resource| {
@@ -159,10 +160,10 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&alter_configs::AlterConfigsResponse { responses: responses.collect(), ..Default::default() })
 }
 
-/// Changes single configs.
+/// Handles IncrementalAlterConfigs: changes individual configs.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn incremental_alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: incremental_alter_configs::IncrementalAlterConfigsRequest<'_> = call.decode()?;
     let resources = request.resources.iter().map(|resource| {
@@ -197,7 +198,7 @@ pub async fn incremental_alter(broker: &Rc<Broker>, call: &Call) -> Result<Answe
 
 type Altered = Vec<(ConfigResource, Result<(), Refusal>)>;
 
-/// Has what the client may change changed; the rest is refused.
+/// Submits the authorized config changes to the controller and rejects the rest. Returns a result per resource.
 async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> Result<Altered, HangUp> {
     let mut refused: Altered = Vec::new();
     let mut check = |resource: &ConfigResource| match may(broker, call, Operation::AlterConfigs, resource) {
@@ -212,13 +213,13 @@ async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> R
         ControllerRequest::IncrementalAlterConfigs { resources, .. } => {
             resources.retain(|(resource, _)| check(resource));
         }
-        _ => unreachable!("only configs are changed here"),
+        _ => unreachable!("expected an AlterConfigs or IncrementalAlterConfigs request"),
     }
     let of_stores = check_security(broker, &mut asked, &mut refused).await;
     let Some(ControllerReply::AlterConfigs(mut altered)) = changes::ask(broker, call, asked).await else {
         return Err(HangUp::Stopping);
     };
-    // Also if nothing has changed: the same path again asks for its file to be read again.
+    // Reload even if no value changed: setting the same path again is a request to re-read the file.
     if of_stores {
         reload::reload(broker).await;
     }
@@ -226,20 +227,21 @@ async fn change(broker: &Broker, call: &Call, mut asked: ControllerRequest) -> R
     Ok(altered)
 }
 
-/// Moves what this broker's TLS and SASL cannot take to `refused`. Gives whether its stores are concerned. The controller cannot judge
-/// that: the files are here.
+/// Moves resources with invalid TLS or SASL changes from the request to `rejected`. Returns true if this broker's
+/// keystores or truststores are affected. The controller cannot do this check, because the files are local to the
+/// broker.
 async fn check_security(broker: &Broker, asked: &mut ControllerRequest, refused: &mut Altered) -> bool {
     let security = &broker.config.security;
     let is_open = !security.has_secured_listener() && security.all_tls().next().is_none();
     let own = ConfigResource::Broker(broker.node_id().to_string());
     let (mut of_stores, mut wrong) = (false, BTreeSet::new());
     for (resource, replaces, settings) in of_brokers(asked) {
-        // Any node takes a store back: its broker may not start with it.
+        // Any node accepts the deletion of a store override, because a bad store may keep its own broker from starting.
         let set = settings.iter().find(|(name, value)| value.is_some() && is_of_security(name));
         let checked = match set {
             _ if *resource == own && is_open => Ok(false),
             _ if *resource == own => check_own_security(broker, replaces, &settings).await,
-            Some((name, _)) => Err(format!("{name} is changed by asking that very broker, by its id.")),
+            Some((name, _)) => Err(format!("{name} can only be changed by a request sent directly to the broker it applies to.")),
             None => Ok(false),
         };
         match checked {
@@ -253,15 +255,16 @@ async fn check_security(broker: &Broker, asked: &mut ControllerRequest, refused:
     match asked {
         ControllerRequest::AlterConfigs { resources, .. } => resources.retain(|(it, _)| !wrong.contains(it)),
         ControllerRequest::IncrementalAlterConfigs { resources, .. } => resources.retain(|(it, _)| !wrong.contains(it)),
-        _ => unreachable!("only configs are changed here"),
+        _ => unreachable!("expected an AlterConfigs or IncrementalAlterConfigs request"),
     }
     of_stores
 }
 
-/// A name, and its value unless it is taken back.
+/// A config name and its new value; `None` deletes the override.
 type Setting<'r> = (&'r str, Option<&'r str>);
 
-/// Each single broker that a request names, whether all its configs are replaced, and by what.
+/// Returns the per-broker changes in a request, as the resource, whether all its configs are replaced, and the new
+/// settings. Cluster-wide defaults are skipped.
 fn of_brokers(asked: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Setting<'_>>)> {
     let is_one = |resource: &ConfigResource| matches!(resource, ConfigResource::Broker(id) if !id.is_empty());
     match asked {
@@ -277,11 +280,11 @@ fn of_brokers(asked: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Sett
                 (resource, false, all.collect())
             }))
         }
-        _ => unreachable!("only configs are changed here"),
+        _ => unreachable!("expected an AlterConfigs or IncrementalAlterConfigs request"),
     }
 }
 
-/// Gives whether this broker's stores are concerned.
+/// Validates changes to this broker's security configs. Returns true if they affect a keystore or truststore.
 async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting<'_>]) -> Result<bool, String> {
     let (security, mut configs) = (&broker.config.security, reload::configs_in_force(broker));
     let is_of = |name: &str, tls: &Tls| name.starts_with(&prefix_of(tls.listener()));
@@ -290,7 +293,9 @@ async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting
         settings.iter().find(|(name, value)| value.is_some() && is_of_security(name) && !acts(name))
     {
         return Err(format!(
-            "Cannot update these configs dynamically: Set({name}). Only the stores of a listener of clients with TLS are changed so, by its name in small letters; files are read again by themselves."
+            "Cannot update these configs dynamically: Set({name}). Only the keystore and truststore of a TLS \
+             client listener can be updated, using the prefix listener.name.<lowercase name>. Changed files \
+             are reloaded automatically."
         ));
     }
     let taken_back: Vec<String> = configs.keys().filter(|_| replaces).cloned().collect();
@@ -312,7 +317,8 @@ async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting
     broker.io().beside(check).await.unwrap_or_else(|error| Err(error.to_string())).map(|()| true)
 }
 
-/// A topic's and a group's configs are its own matter, all others the cluster's.
+/// Authorizes a config operation. Topic and group configs are checked against that topic or group, all others against
+/// the cluster.
 fn may(broker: &Broker, call: &Call, operation: Operation, resource: &ConfigResource) -> Result<(), Refusal> {
     let resource = match resource {
         ConfigResource::Topic(name) => Resource::Topic(name),
@@ -322,17 +328,18 @@ fn may(broker: &Broker, call: &Call, operation: Operation, resource: &ConfigReso
     authorize(broker, call, operation, resource).map_err(|error| Refusal::new(error, sentence(error)))
 }
 
-/// From this version on kinds can be named; before it, subscriptions to metrics are meant.
+/// First ListConfigResources version with a resource type filter. Earlier versions list only client metrics
+/// subscriptions.
 const NAMES_KINDS: i16 = 1;
-/// The kinds that can be listed, in the order of the answer: groups, metrics, loggers, brokers, topics.
+/// The resource types that can be listed, in response order: groups, client metrics, broker loggers, brokers, topics.
 const LISTED_KINDS: [i8; 5] = [32, 16, 8, 4, 2];
-/// Subscriptions to metrics.
+/// Resource type code of client metrics subscriptions.
 const CLIENT_METRICS: i8 = 16;
 
-/// Lists what has configs.
+/// Handles ListConfigResources: lists the resources that have configs.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn list_resources(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: ListConfigResourcesRequest = call.decode()?;
     let wanted = match &request.resource_types[..] {

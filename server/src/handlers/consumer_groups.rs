@@ -1,4 +1,4 @@
-//! Groups of the consumer protocol (KIP-848): ConsumerGroupHeartbeat and ConsumerGroupDescribe.
+//! Handlers for the consumer group protocol (KIP-848): ConsumerGroupHeartbeat and ConsumerGroupDescribe.
 
 use std::rc::Rc;
 
@@ -19,18 +19,18 @@ use crate::call::{Answer, Call, HangUp};
 use crate::security::access::{allows, authorize, authorized_operations, visible_topics};
 use crate::security::authorizer::{Operation, Resource};
 
-/// Up to this version a member may leave it to the broker to choose its id.
+/// Last ConsumerGroupHeartbeat version in which the broker may generate the member id.
 const CHOOSES_MEMBER_ID: i16 = 0;
 
-/// Whether there are groups of this protocol at all: the configs and the feature say so.
+/// Returns true if both the broker config and the `group.version` feature enable the consumer group protocol.
 fn are_enabled(broker: &Broker) -> bool {
     broker.limits.consumer_groups && features::level(&broker.image(), features::GROUP_VERSION) > 0
 }
 
-/// A member lives, joins or leaves.
+/// Handles ConsumerGroupHeartbeat, with which a member joins, stays in or leaves a group.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let mut request = call.decode::<ConsumerGroupHeartbeatRequest<'_>>()?.into_static();
     if !are_enabled(broker) {
@@ -59,16 +59,16 @@ pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     call.answer(&response)
 }
 
-/// A random id as Kafka writes them.
+/// Returns a random UUID in Kafka's string format.
 fn random_id(broker: &Broker) -> String {
     let bits = u128::from(broker.io().random_u64()) << 64 | u128::from(broker.io().random_u64());
     engine::protocol::Uuid(bits.to_be_bytes()).to_string()
 }
 
-/// Describes groups.
+/// Handles ConsumerGroupDescribe: returns the state and members of each group.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ConsumerGroupDescribeRequest<'_> = call.decode()?;
     let unknown =
@@ -102,7 +102,8 @@ pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     call.answer(&ConsumerGroupDescribeResponse { groups, ..Default::default() })
 }
 
-/// A group whose members have topics that the client may not see is not shown (KIP-848).
+/// Replaces a group's members with TOPIC_AUTHORIZATION_FAILED if their assignments include a topic that the client may
+/// not describe (KIP-848).
 fn hide_topics(broker: &Broker, call: &Call, group: &mut DescribedGroup<'static>) {
     let may_see = |name: &str| allows(broker, call, Operation::Describe, Resource::Topic(name));
     let shows_all = group.members.iter().all(|member| {

@@ -1,7 +1,7 @@
-//! Finding coordinators, for clients and for the handlers of their requests.
+//! The FindCoordinator handler.
 //!
-//! A key's coordinator is the leader of the internal topic's partition that the key's hash names. The internal
-//! topics are made when somebody first looks for a coordinator.
+//! A key's coordinator is the leader of the internal topic partition that the key hashes to. Each internal topic is
+//! created on the first lookup that needs it.
 
 use std::rc::Rc;
 
@@ -16,19 +16,19 @@ use crate::call::{Answer, Call, HangUp};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, sentence};
 
-/// From this version on a request names several keys.
+/// First FindCoordinator version that carries a list of keys.
 const BATCHED: i16 = 4;
-/// The codes of FindCoordinator for kinds of keys.
+/// FindCoordinator key type of a group id. The other key types follow.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 const SHARE_KEY: i8 = 2;
-/// From this version on share partitions have coordinators.
+/// First FindCoordinator version that supports share coordinators.
 const FINDS_SHARES: i16 = 6;
 
-/// Names the coordinators of groups and of transactional ids.
+/// Handles FindCoordinator for groups, transactional ids and share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn find(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: FindCoordinatorRequest<'_> = call.decode()?;
     let kind = match request.key_type {
@@ -52,13 +52,13 @@ pub async fn find(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         true => may_find(&request.key).is_ok(),
         false => keys.any(|key| may_find(key).is_ok()),
     };
-    // Who may not see a single one of them makes no topics.
+    // Create the internal topic only if the client is authorized for at least one key.
     let made = match kind {
         Ok(kind) if asks_for_some => node::coordinators::make_topic(&broker.core, kind).await?.map(|()| kind),
         kind => kind,
     };
     let image = broker.image();
-    // Where the coordinator is; or why there is none.
+    // Returns the coordinator's node id, host and port, or an error code.
     let find = |key: &str| {
         let kind = may_find(key).and(made)?;
         let leader = node::coordinators::leader(&image, kind, key).ok_or(ErrorCode::CoordinatorNotAvailable)?;
@@ -92,7 +92,7 @@ pub async fn find(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
 fn message(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::None => "",
-        ErrorCode::InvalidRequest => "The coordinator type is not one that this broker has.",
+        ErrorCode::InvalidRequest => "The coordinator key type is not supported, or the key is invalid.",
         ErrorCode::GroupAuthorizationFailed | ErrorCode::TransactionalIdAuthorizationFailed => sentence(error),
         _ => "The coordinator is not available.",
     }

@@ -1,4 +1,4 @@
-//! SCRAM credentials (KIP-554).
+//! Handlers for describing and altering SCRAM credentials (KIP-554).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,10 +25,10 @@ fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
 }
 
-/// Shows which mechanisms users have credentials for; never the credentials.
+/// Handles DescribeUserScramCredentials: returns each user's mechanisms and iteration counts, never the secrets.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn describe_scram(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeUserScramCredentialsRequest<'_> = call.decode()?;
     let allowed = may(broker, call, Operation::Describe);
@@ -38,7 +38,7 @@ pub fn describe_scram(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     }
     let image = broker.image();
     let asked = request.users.as_ref().filter(|users| !users.is_empty());
-    // Each user, and whether it is named more than once.
+    // Maps each user to whether the request names it more than once.
     let mut names: BTreeMap<&str, bool> = BTreeMap::new();
     match asked {
         Some(users) => users.iter().for_each(|user| {
@@ -80,10 +80,10 @@ pub fn describe_scram(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&DescribeUserScramCredentialsResponse { error_message: None, results, ..Default::default() })
 }
 
-/// Sets and removes credentials.
+/// Handles AlterUserScramCredentials: sets and deletes credentials.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter_scram(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AlterUserScramCredentialsRequest<'_> = call.decode()?;
     let deletions = request.deletions.iter().map(|deletion| ScramAlteration {

@@ -1,9 +1,10 @@
-//! Fetch: what partitions show, now or as soon as there is enough of it.
+//! The Fetch handler.
 //!
-//! The session says which partitions are meant ([`FetchSessions`]); each owning shard reads its parts; if that
-//! is too little, the shards tell when there is more, and it is read again. The invariant:
-//! an answer holds whole batches, in the request's order of partitions, within the client's bound on bytes,
-//! except that the first batch of all is given however large (KIP-74).
+//! The fetch session ([`FetchSessions`]) determines the partitions, and each shard reads those it owns. If the result
+//! is smaller than `min_bytes`, the handler waits for the shards to report new records and reads again.
+//!
+//! Invariant: a response contains only whole batches, lists partitions in request order, and stays within the client's
+//! byte limit. The first batch of the response is returned even if it exceeds the limit (KIP-74).
 //!
 //! [`FetchSessions`]: engine::fetching::FetchSessions
 
@@ -38,21 +39,21 @@ use crate::quota::Kind;
 use crate::security::access::{authorize, authorize_again, may_have_changed};
 use crate::security::authorizer::{Operation, Resource};
 
-/// From this version on there are sessions (KIP-227).
+/// First Fetch version with fetch sessions (KIP-227).
 const WITH_SESSIONS: i16 = 7;
-/// From this version on followers answer too (KIP-392).
+/// First Fetch version that may read from followers (KIP-392).
 const OF_ANY_REPLICA: i16 = 11;
-/// From this version on topics are named by id.
+/// First Fetch version that identifies topics by id.
 const BY_ID: i16 = 13;
-/// From this version on the replica's id is a tagged field (KIP-903).
+/// First Fetch version in which the replica id is a tagged field (KIP-903).
 const WITHOUT_REPLICA_ID: i16 = 15;
-/// From this version on the answer says where the leaders are (KIP-951).
+/// First Fetch version whose response includes the endpoints of the current leaders (KIP-951).
 const NAMES_LEADERS: i16 = 16;
 
-/// Serves a Fetch.
+/// Handles Fetch: reads the partitions, waiting up to `max_wait_ms` for `min_bytes` of records.
 ///
 /// # Errors
-/// What closes the connection.
+/// If the request is malformed or the node is shutting down.
 pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: FetchRequest<'_> = call.decode()?;
     let now = broker.io().now();
@@ -64,7 +65,7 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let image = broker.image();
     let mut gathering = Gathering::new(broker, call, &request, &fetch).await;
     let until = call.client.waits_until(now, request.max_wait_ms);
-    // Who waits is charged for its frame and its partitions, and not for what the frame was unpacked into.
+    // A waiting fetch is charged for its frame and partitions only, so free the decoded request.
     drop(request);
     gathering.read_all().await?;
     gathering.wait_until(call, until).await?;
@@ -91,16 +92,17 @@ pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
 }
 
-/// What the session holds that a Fetch names, before the request is unpacked.
+/// Returns the memory size of the session that a Fetch request refers to, or 0 if there is none. Reads the session id
+/// without decoding the request.
 pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
-    // Before the id stand the replica's, a wait, two bounds on bytes and the isolation level.
+    // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
     let before = if call.version < WITHOUT_REPLICA_ID { 17 } else { 13 };
     let id = call.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| call.version >= WITH_SESSIONS);
     id.map_or(0, |id| broker.fetch_sessions.borrow().bytes_of(i32::from_be_bytes(*id)))
 }
 
-/// Counts the bytes of an answer: how long the client shall be silent, and whether it may have them now. If
-/// not, they are not counted, and are read again when it may.
+/// Charges `bytes` to the client's fetch quota. Returns the throttle time and whether the records may be sent now.
+/// Withheld records are not charged; the client fetches them again later.
 fn within_quota(call: &Call, bytes: usize) -> (Duration, bool) {
     let (client, client_id) = (&call.client, call.client_id());
     let Some(most) = call.quotas.most_fetched(client, client_id) else { return (Duration::ZERO, true) };
@@ -109,7 +111,7 @@ fn within_quota(call: &Call, bytes: usize) -> (Duration, bool) {
         return (before, bytes == 0);
     }
     let throttle = call.quotas.record(client, client_id, Kind::Fetch, bytes as f64);
-    // A single batch larger than all windows hold would otherwise never be within the bound.
+    // Let through a batch that exceeds the quota of all windows together, or it could never be fetched.
     if throttle.is_zero() || bytes > most {
         return (throttle, true);
     }
@@ -117,8 +119,8 @@ fn within_quota(call: &Call, bytes: usize) -> (Duration, bool) {
     (throttle, false)
 }
 
-/// A session id that no other core gives: a client that comes back on another core must not find there the
-/// session of someone else.
+/// Returns a random session id that no other core can generate, so a client that reconnects to another core cannot hit
+/// another client's session.
 fn session_id(broker: &Broker) -> u64 {
     let shards = broker.core.shards() as u64;
     let draws = (1 << 31) / shards;
@@ -148,7 +150,7 @@ fn opening(request: &FetchRequest<'_>, call: &Call) -> Opening {
             topic.partitions.iter().map(|partition| PartitionKey { topic: topic_key.clone(), partition: *partition }),
         );
     }
-    // A session would repeat a name that no topic can have in each answer.
+    // Use no session if a topic name is too long to be valid, because a session would repeat it in every response.
     let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
     let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
     Opening {
@@ -161,13 +163,13 @@ fn opening(request: &FetchRequest<'_>, call: &Call) -> Opening {
     }
 }
 
-/// One partition of a fetch.
+/// The state of one partition in a fetch.
 struct Part {
     id: Result<PartitionId, ErrorCode>,
     result: ReadPart,
-    /// Bytes that there are, also when they are not held while more is waited for.
+    /// Bytes returned by the last read. Remembered even when the records are released during a wait.
     seen: usize,
-    /// The follower in the client's rack.
+    /// An in-sync follower in the client's rack, if the client should be redirected to one.
     nearer: Option<i32>,
 }
 
@@ -176,7 +178,8 @@ impl Part {
         self.result.records.iter().map(Bytes::len).sum()
     }
 
-    /// Whether there is more than was read: a bound has cut it, and to wait makes it no more.
+    /// Returns true if a size limit stopped the read before the end of the available records, so waiting would not
+    /// return more.
     fn is_cut(&self, read_committed: bool) -> bool {
         if self.result.is_left_out {
             return true;
@@ -186,12 +189,13 @@ impl Part {
         last.is_some_and(|batch| batch.last_offset() + 1 < end)
     }
 
-    /// Where the client is to read instead: a follower in sync has all that is committed.
+    /// Returns the preferred read replica for the response. An in-sync follower has all committed records.
     fn preferred_replica(&self) -> Option<i32> {
         self.nearer.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
     }
 
-    /// Whether the client has to hear of it, with or without records.
+    /// Returns true if the client must get this partition's result even without records: it has a diverging epoch or a
+    /// preferred replica.
     fn is_urgent(&self) -> bool {
         self.result.diverging_epoch.is_some() || self.preferred_replica().is_some()
     }
@@ -207,7 +211,7 @@ impl Part {
     }
 }
 
-/// A fetch under way: what was read so far, and who is waited for.
+/// A Fetch request in progress: the results read so far and the outstanding waits on shards.
 struct Gathering<'a> {
     broker: &'a Broker,
     read_committed: bool,
@@ -215,9 +219,9 @@ struct Gathering<'a> {
     max_bytes: usize,
     parts: Vec<Part>,
     groups: Vec<Group<ReadFrom>>,
-    /// For each group, its shard's promise of news.
+    /// For each entry of `groups`, the outstanding wait for new records on that shard.
     news: Vec<Option<Waiting>>,
-    /// Memory for the records that were read.
+    /// Memory reserved for the records that were read.
     room: RecordsRoom,
 }
 
@@ -247,7 +251,7 @@ impl<'a> Gathering<'a> {
         }
         let groups = fan.into_groups();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes);
-        // More than the quota's windows hold could never be within it.
+        // A response larger than the quota of all windows together could never be sent.
         let most = call.quotas.most_fetched(&call.client, call.client_id()).unwrap_or(usize::MAX);
         let max_bytes = max_bytes.min(most);
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes);
@@ -264,13 +268,13 @@ impl<'a> Gathering<'a> {
         }
     }
 
-    /// Reads all parts.
+    /// Reads all partitions of the fetch.
     async fn read_all(&mut self) -> Result<(), HangUp> {
         self.read(0..self.groups.len()).await
     }
 
-    /// Reads the parts of these groups, each shard's in one request, all shards at once. Memory is taken for all of them
-    /// together, and each has its share: if one found none, what it has would be looked for again and again.
+    /// Reads the partitions of `groups` concurrently, with one request per shard. Memory is reserved once and divided
+    /// proportionally, because a shard that got none would have its records looked up over and over.
     async fn read(&mut self, groups: Range<usize>) -> Result<(), HangUp> {
         let asked = |group: &Group<ReadFrom>| {
             let asked = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
@@ -300,7 +304,7 @@ impl<'a> Gathering<'a> {
     fn take_read(&mut self, group: usize, reply: Option<Reply>) -> Result<(), HangUp> {
         let Some(Reply::Read(results)) = reply else { return Err(HangUp::Stopping) };
         let places = &self.groups[group].places;
-        assert_eq!(results.len(), places.len(), "a shard answers each part");
+        assert_eq!(results.len(), places.len(), "a shard returns one result per partition");
         for (place, result) in places.iter().zip(results) {
             let part = &mut self.parts[*place];
             part.result = result;
@@ -312,7 +316,8 @@ impl<'a> Gathering<'a> {
         Ok(())
     }
 
-    /// Gives back the memory that was reserved for more than came. Of more than there is memory for, what comes last goes.
+    /// Adjusts the reservation to the bytes actually read. If they do not fit, drops the records of the last
+    /// partitions.
     fn hold_what_is_there(&mut self) {
         if self.room.settle(self.bytes()) {
             return;
@@ -333,9 +338,9 @@ impl<'a> Gathering<'a> {
         self.parts.iter().map(|part| part.seen).sum()
     }
 
-    /// Whether the client wants to be answered with this.
+    /// Returns true if the fetch can complete without further waiting.
     fn is_enough(&self) -> bool {
-        // Of partitions that there are not the client hears when the rest is answered, as with Kafka: it asks again at once.
+        // As in Kafka, an unknown partition does not end the wait, because the client would retry immediately.
         let is_refused = |part: &Part| part.id.is_ok() && part.result.error != ErrorCode::None;
         let urgent = |part: &Part| is_refused(part) || part.is_urgent();
         let is_cut = |part: &Part| part.is_cut(self.read_committed);
@@ -345,9 +350,12 @@ impl<'a> Gathering<'a> {
             || (self.seen() > 0 && self.parts.iter().any(is_cut))
     }
 
-    /// Reads again whatever has news, until there is enough, `deadline` comes, or the client has left. What is too little is not held
-    /// meanwhile: many that wait would have all memory, and those who could be answered none. Only waits end early, for what shards
-    /// read for somebody who is gone would be in nobody's account: as much as there are clients that go together.
+    /// Re-reads partitions as records arrive, until the fetch is satisfied, `deadline` passes or the client
+    /// disconnects.
+    ///
+    /// Records are released during the wait. Otherwise waiting fetches could hold all the memory and starve those that
+    /// could complete. A disconnect cancels waits but never reads, because the memory of an abandoned read would be
+    /// missing from the budget.
     async fn wait_until(&mut self, call: &Call, deadline: Instant) -> Result<(), HangUp> {
         let (io, client) = (self.broker.io(), &call.client);
         while !client.has_left() && !self.is_enough() && io.now() < deadline {
@@ -370,14 +378,14 @@ impl<'a> Gathering<'a> {
             self.ask_for_news(deadline);
             let Some(group) = client.unless_it_leaves(self.next_news()).await.transpose()? else { break };
             if self.min_bytes > 1 {
-                // Others may have got some too, and less than they were to tell.
+                // Other shards may also have new records, though too few to end their own waits.
                 self.news.iter_mut().for_each(|news| *news = None);
                 self.read_all().await?;
                 continue;
             }
             self.read(group..group + 1).await?;
         }
-        // Nobody waits for it any more.
+        // Cancel the remaining waits.
         self.news.iter_mut().for_each(|news| *news = None);
         if client.has_left() {
             self.let_go();
@@ -391,7 +399,7 @@ impl<'a> Gathering<'a> {
         Ok(())
     }
 
-    /// Each shard is to tell when it has its part of what is missing.
+    /// Asks each shard to reply once it has its share of the bytes still needed to reach `min_bytes`.
     fn ask_for_news(&mut self, deadline: Instant) {
         let missing = self.min_bytes.saturating_sub(self.seen()).max(1);
         let min_bytes = missing.div_ceil(self.groups.len()) as u64;
@@ -402,7 +410,7 @@ impl<'a> Gathering<'a> {
             let seen = |place: &usize| {
                 let Part { id, result, .. } = &self.parts[*place];
                 let end = if self.read_committed { result.last_stable_offset } else { result.high_watermark };
-                (id.expect("only partitions that were found are in a group"), end)
+                (id.expect("shard groups contain only resolved partitions"), end)
             };
             let parts = group.places.iter().map(seen).collect();
             let request = Await { deadline, min_bytes, read_committed: self.read_committed, parts };
@@ -410,7 +418,7 @@ impl<'a> Gathering<'a> {
         }
     }
 
-    /// The next group whose shard has news, or whose wait is over.
+    /// Waits until a shard reports new records or times out, and returns the index of its group.
     async fn next_news(&mut self) -> Result<usize, HangUp> {
         let news = &mut self.news;
         let (group, reply) = poll_fn(|cx| {
@@ -427,7 +435,8 @@ impl<'a> Gathering<'a> {
         reply.map(|_| group).ok_or(HangUp::Stopping)
     }
 
-    /// Leaves out what the client may not read any more since the image `before`: it may have waited for long.
+    /// Fails the partitions whose read permission was revoked since the metadata image `before`, that is, while the
+    /// fetch waited.
     fn drop_revoked(&mut self, call: &Call, before: &MetadataImage) {
         if !may_have_changed(self.broker, before) {
             return;
@@ -442,7 +451,8 @@ impl<'a> Gathering<'a> {
         }
     }
 
-    /// Leaves out what exceeds the client's bound on bytes: each shard may have given a batch that is larger than its share.
+    /// Trims the records to the request's `max_bytes`. Each shard may have returned a first batch that exceeds its
+    /// share.
     fn cut_to_size(&mut self) {
         let mut room = self.max_bytes;
         let mut first = true;
@@ -455,7 +465,7 @@ impl<'a> Gathering<'a> {
         self.hold_what_is_there();
     }
 
-    /// Shows no records, or not yet.
+    /// Drops all records read so far and releases their memory.
     fn let_go(&mut self) {
         self.parts.iter_mut().for_each(|part| part.result.records = Vec::new());
         self.room.settle(0);
@@ -481,7 +491,7 @@ impl<'a> Gathering<'a> {
                 last = Some(&key.topic);
             }
             let data = partition_data(key.partition, part, self.read_committed, version, leaders);
-            topics.last_mut().expect("one was pushed").partitions.push(data);
+            topics.last_mut().expect("a topic entry was pushed above").partitions.push(data);
         }
         topics
     }
@@ -499,7 +509,8 @@ fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey)
     route::find_any_partition(topic, key.partition)
 }
 
-/// A follower in sync in that rack, if this broker leads and stands in another (Kafka's `RackAwareReplicaSelector`).
+/// Returns an in-sync follower in `rack` if this broker is the leader and is in a different rack (Kafka's
+/// `RackAwareReplicaSelector`).
 fn follower_in(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId) -> Option<i32> {
     let is_in_rack = |id: &i32| image.brokers.get(id).is_some_and(|it| it.rack.as_deref() == Some(rack));
     let state = image.partition(id.topic_id, id.partition)?;
@@ -507,7 +518,8 @@ fn follower_in(rack: &str, broker: &Broker, image: &MetadataImage, id: Partition
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
-/// A client that asks again for just what it was sent away with has not got that from the followers.
+/// Serves the fetch from the leader if the client repeats exactly the offsets it was last redirected for, since it
+/// evidently could not get them from the followers.
 fn keep_who_comes_back(call: &Call, fetch: &fetch_session::Fetch, parts: &mut [Part]) {
     let of_part = |(part, (_, wanted)): (&Part, &(PartitionKey, Wanted))| {
         let id = part.nearer.and(part.id.ok())?;
@@ -553,7 +565,7 @@ fn partition_data(
         producer_id: *producer_id,
         first_offset: *first_offset,
     };
-    // Kafka answers null to those who read uncommitted, but an empty list for a partition it could not find.
+    // Kafka returns null for read_uncommitted fetches, but an empty list for an unknown partition.
     let lists_aborted = read_committed || part.id.is_err();
     let mut data = PartitionData {
         partition_index,
@@ -580,8 +592,8 @@ fn partition_data(
     data
 }
 
-/// Cuts `records` to whole batches of `room` bytes at most, or to the first batch if `first_of_all` and that
-/// alone is larger; gives the bytes kept.
+/// Truncates `records` to whole batches totalling at most `limit` bytes. With `keep_first`, the first batch is kept
+/// even if it is larger. Returns the bytes kept.
 fn keep_whole_batches(records: &mut Vec<Bytes>, room: usize, first_of_all: bool) -> usize {
     let mut kept = 0;
     let mut whole = 0;

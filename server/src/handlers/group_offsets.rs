@@ -1,6 +1,6 @@
-//! Committed offsets: OffsetCommit, OffsetFetch, OffsetDelete.
+//! Handlers for committed offsets: OffsetCommit, OffsetFetch and OffsetDelete.
 //!
-//! What names a topic or partition that is not there is answered here; the rest goes to the coordinator.
+//! Unknown topics and partitions are rejected here; the rest of a request goes to the group coordinator.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,28 +34,28 @@ use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
-/// From this OffsetFetch version on a request names several groups.
+/// First OffsetFetch version that carries a list of groups.
 const FETCH_GROUPS: i16 = 8;
-/// From this OffsetFetch version on an answer has an error of its own.
+/// First OffsetFetch version with a top-level error code.
 const FETCH_ERROR: i16 = 2;
 
-/// Whether the partition is there, for a client that may read it.
+/// Checks that the client may read the topic and that the partition exists.
 fn find(broker: &Broker, call: &Call, image: &MetadataImage, topic: &str, partition: i32) -> Result<(), ErrorCode> {
     authorize(broker, call, Operation::Read, Resource::Topic(topic))?;
     let known = image.topic(topic).and_then(|topic| route::partition_state(topic, partition));
     known.map(drop).ok_or(ErrorCode::UnknownTopicOrPartition)
 }
 
-/// Commits offsets.
+/// Handles OffsetCommit: stores a group's offsets through its coordinator.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn commit(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: OffsetCommitRequest<'_> = call.decode()?;
     let image = broker.image();
     let pace = Pace::new(broker.io());
     let mut topics = Vec::new();
-    // Once: what the client may read can change while the coordinator decides.
+    // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let mut found = Vec::new();
     for topic in &request.topics {
         let known = |asked: &OffsetCommitRequestPartition<'_>| {
@@ -86,7 +86,7 @@ pub async fn commit(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let answered = |asked: &OffsetCommitRequestPartition<'_>| {
-            let found = found.next().expect("each partition was looked for");
+            let found = found.next().expect("every requested partition has a lookup result");
             let error_code = match allowed.and(found) {
                 Ok(()) => results.next().unwrap_or_else(|| refused(&reply)),
                 Err(error) => error.code(),
@@ -99,10 +99,10 @@ pub async fn commit(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     call.answer(&OffsetCommitResponse { topics, ..Default::default() })
 }
 
-/// Tells committed offsets.
+/// Handles OffsetFetch: returns the committed offsets of one or more groups.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request = call.decode::<OffsetFetchRequest<'_>>()?.into_static();
     if call.version >= FETCH_GROUPS {
@@ -140,7 +140,7 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&response)
 }
 
-/// All offsets of a group that is named many times are looked up once, and shared.
+/// Fetches the offsets of several groups. Repeated requests for all offsets of the same group share one lookup.
 async fn fetch_groups(
     broker: &Broker,
     call: &Call,
@@ -169,8 +169,8 @@ async fn fetch_groups(
     Ok(fetched)
 }
 
-/// Topics that the client may not see are refused if they are named, and left out if all are asked for. Those that are named
-/// take their part of `room`, in bytes.
+/// Fetches the offsets of one group. Unauthorized topics get an error if the request names them, and are omitted if it
+/// asks for all topics. Results for named topics are deducted from `remaining_bytes`.
 async fn fetch_group(
     broker: &Broker,
     call: &Call,
@@ -212,7 +212,7 @@ async fn fetch_group(
     })
 }
 
-/// The first versions say an error only for each partition.
+/// Applies a group-level error to every requested partition, for versions without a top-level error code.
 fn refused_topics(request: &OffsetFetchRequest<'static>, error_code: i16) -> Vec<OffsetFetchResponseTopics<'static>> {
     let topics = request.topics.iter().flatten();
     topics.map(|topic| refused_topic(&topic.name, &topic.partition_indexes, error_code)).collect()
@@ -233,15 +233,15 @@ fn refused_topic(
     OffsetFetchResponseTopics { name: name.clone(), partitions: partitions.iter().map(partition).collect() }
 }
 
-/// Deletes committed offsets.
+/// Handles OffsetDelete: deletes a group's committed offsets for the given partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: OffsetDeleteRequest<'_> = call.decode()?;
     let image = broker.image();
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|asked| (&topic.name, asked)));
-    // Once: what the client may read can change while the coordinator decides.
+    // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let found = Pace::new(broker.io())
         .map(partitions, |(name, asked)| find(broker, call, &image, name, asked.partition_index))
         .await;
@@ -274,8 +274,8 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             .partitions
             .iter()
             .map(|asked| {
-                let error_code = match found.next().expect("each partition was looked for") {
-                    Ok(()) => results.next().expect("one result for each partition"),
+                let error_code = match found.next().expect("every requested partition has a lookup result") {
+                    Ok(()) => results.next().expect("the coordinator returns one result per partition"),
                     Err(error) => error.code(),
                 };
                 OffsetDeleteResponsePartition { partition_index: asked.partition_index, error_code }

@@ -1,7 +1,7 @@
-//! Members of classic groups, and groups as a whole: JoinGroup, SyncGroup, Heartbeat, LeaveGroup,
-//! DescribeGroups, ListGroups, DeleteGroups.
+//! Handlers for classic group membership and group administration: JoinGroup, SyncGroup, Heartbeat, LeaveGroup,
+//! DescribeGroups, ListGroups and DeleteGroups.
 //!
-//! A request goes to the coordinator of its group as it is; what versions differ in is put right here.
+//! Requests are passed to the group's coordinator. This module smooths over the differences between API versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,14 +29,15 @@ use crate::security::access::{allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
-/// From this JoinGroup version on an answer may lack a protocol.
+/// First JoinGroup version whose response may have a null protocol name.
 const JOIN_WITHOUT_PROTOCOL: i16 = 7;
-/// From this LeaveGroup version on several members leave at once.
+/// First LeaveGroup version that carries a list of members.
 const LEAVE_TOGETHER: i16 = 3;
-/// From this DescribeGroups version on a group that is not there is an error.
+/// First DescribeGroups version that returns GROUP_ID_NOT_FOUND for an unknown group.
 const DESCRIBE_MISSES_GROUPS: i16 = 6;
 
-/// Asks the group's coordinator for a client that must be allowed to.
+/// Authorizes `operation` on `group`, then sends `request` to the group's coordinator. A denial is returned as an error
+/// reply.
 pub(super) async fn ask_for(
     broker: &Broker,
     call: &Call,
@@ -50,20 +51,20 @@ pub(super) async fn ask_for(
     }
 }
 
-/// Asks the group's coordinator.
+/// Sends `request` to the group's coordinator and waits for the reply. Does not check ACLs.
 pub(super) async fn ask(broker: &Broker, group: &str, request: GroupRequest) -> Result<coordinator::Reply, HangUp> {
     Ok(node::coordinators::ask(&broker.core, Kind::Group, group, coordinator::Request::Group(request)).await?)
 }
 
-/// Who asks, in the form that coordinators keep.
+/// Returns the client id and host in the form that coordinators store for a member.
 pub fn client(call: &Call) -> Client {
     Client { id: call.client_id().to_owned(), host: format!("/{}", call.client.peer.ip()) }
 }
 
-/// A member joins; answered when all have.
+/// Handles JoinGroup. The response waits until the join phase of the rebalance completes.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn join(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: JoinGroupRequest<'_> = call.decode()?;
     let (group, member_id) = (request.group_id.to_string(), request.member_id.clone());
@@ -78,17 +79,17 @@ pub async fn join(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&response)
 }
 
-/// A member asks for its assignment; answered when the leader has assigned.
+/// Handles SyncGroup. The response waits until the group leader has sent the assignment.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn sync(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: SyncGroupRequest<'_> = call.decode()?;
     let group = request.group_id.to_string();
     let response =
         match ask_for(broker, call, Operation::Read, &group, GroupRequest::Sync(request.into_static())).await? {
             coordinator::Reply::Group(GroupReply::Sync(response)) => response,
-            // Clients do not know this error here and end. They join again, as with Kafka.
+            // Clients treat this error as fatal in a SyncGroup response. Make them rejoin instead, as Kafka does.
             coordinator::Reply::Refused(ErrorCode::CoordinatorLoadInProgress) => {
                 SyncGroupResponse { error_code: ErrorCode::RebalanceInProgress.code(), ..Default::default() }
             }
@@ -97,27 +98,27 @@ pub async fn sync(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&response)
 }
 
-/// A member lives.
+/// Handles Heartbeat: keeps the session of a classic group member alive.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: HeartbeatRequest<'_> = call.decode()?;
     let group = request.group_id.to_string();
     let asked = GroupRequest::Heartbeat(request.into_static());
     let error_code = match ask_for(broker, call, Operation::Read, &group, asked).await? {
         coordinator::Reply::Group(GroupReply::Heartbeat(error)) => error.code(),
-        // Nobody can say yet that it is not a member.
+        // Membership is unknown while the coordinator loads, so assume the member is valid.
         coordinator::Reply::Refused(ErrorCode::CoordinatorLoadInProgress) => ErrorCode::None.code(),
         other => refused(&other),
     };
     call.answer(&HeartbeatResponse { error_code, ..Default::default() })
 }
 
-/// Members leave.
+/// Handles LeaveGroup: removes one or more members from a group.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn leave(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let mut request: LeaveGroupRequest<'_> = call.decode()?;
     if call.version < LEAVE_TOGETHER {
@@ -139,10 +140,10 @@ pub async fn leave(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&response)
 }
 
-/// Describes classic groups.
+/// Handles DescribeGroups: returns the state and members of classic groups.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeGroupsRequest<'_> = call.decode()?;
     let unknown =
@@ -172,10 +173,10 @@ pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     call.answer(&DescribeGroupsResponse { groups, ..Default::default() })
 }
 
-/// Deletes groups that have no members.
+/// Handles DeleteGroups: deletes groups that have no members.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DeleteGroupsRequest<'_> = call.decode()?;
     let unknown = |id: &str, error_code| DeletableGroupResult { error_code, group_id: id.to_owned().into() };
@@ -197,7 +198,8 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     call.answer(&DeleteGroupsResponse { results, ..Default::default() })
 }
 
-/// The same for what only tells: a group that is named many times is told once, `finish`ed, and shared.
+/// Variant of `for_each_group` for describe requests. Each distinct group is described and passed to `finish` once, and
+/// duplicates in `ids` share the result.
 pub(super) async fn describe_each_group<'k, T: Clone>(
     broker: &Broker,
     call: &Call,
@@ -228,8 +230,8 @@ pub(super) async fn describe_each_group<'k, T: Clone>(
     Ok(pace.map(named, |place: usize| told[place].clone()).await)
 }
 
-/// Asks the coordinators of those groups to which the client may do the operation for their parts of a request,
-/// all of them at once; gives one result for each group, in their order.
+/// Authorizes `operation` on each group and sends the allowed groups to their coordinators concurrently. Returns one
+/// result per entry of `ids`, in order.
 pub(super) async fn for_each_group<'k, T>(
     broker: &Broker,
     (call, operation): (&Call, Operation),
@@ -264,19 +266,19 @@ pub(super) async fn for_each_group<'k, T>(
     for (asked, places) in asked {
         match asked.answer().await? {
             coordinator::Reply::Group(reply) => {
-                let results = results(reply).expect("a coordinator answers what it is asked");
+                let results = results(reply).expect("the coordinator's reply matches the request type");
                 places.iter().zip(results).for_each(|(place, result)| all[*place] = Some(result));
             }
             other => places.iter().for_each(|place| all[*place] = Some(failed(ids[*place], refused(&other)))),
         }
     }
-    Ok(all.into_iter().map(|result| result.expect("each group has a coordinator or none")).collect())
+    Ok(all.into_iter().map(|result| result.expect("every group has a result or an error")).collect())
 }
 
-/// Lists groups.
+/// Handles ListGroups: lists the groups coordinated by this broker that the client may describe.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ListGroupsRequest<'_> = call.decode()?;
     let names = |filter: &[engine::protocol::Str<'_>]| {
@@ -303,16 +305,16 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&response)
 }
 
-/// The code of the error with which a coordinator refused a request as a whole.
+/// Returns the error code from a coordinator reply that rejects a whole request. Panics on any other reply.
 pub(super) fn refused(reply: &coordinator::Reply) -> i16 {
     match reply {
         coordinator::Reply::Refused(error) => error.code(),
-        other => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+        other => unreachable!("the coordinator's reply does not match the request type: {other:?}"),
     }
 }
 
-/// Lets the share coordinators forget what they know of groups that are about to be deleted; gives those that must
-/// not be, and why.
+/// Deletes the share coordinator state of groups that are about to be deleted. Returns the groups that must be kept,
+/// each with its error.
 async fn forget_states(broker: &Broker, call: &Call, ids: &[Str<'_>]) -> Result<BTreeMap<String, ErrorCode>, HangUp> {
     let states = for_each_group(
         broker,
@@ -323,7 +325,7 @@ async fn forget_states(broker: &Broker, call: &Call, ids: &[Str<'_>]) -> Result<
             GroupReply::Share(ShareGroupReply::BeginDelete(states)) => Some(states),
             _ => None,
         },
-        // Who may not, or whose coordinator is not ready, is told so when the group itself is to be deleted.
+        // Authorization and coordinator errors are reported later, when the group itself is deleted.
         |_, _| Ok(Forgotten::default()),
     )
     .await?;

@@ -1,6 +1,6 @@
-//! DeleteRecords, DescribeLogDirs and AlterReplicaLogDirs: what lies on the disk, and what of it may go.
+//! Handlers for DeleteRecords, DescribeLogDirs and AlterReplicaLogDirs.
 //!
-//! The log directories are the data directories, by their absolute paths.
+//! Kafka's log directories correspond to the data directories, identified by absolute path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,13 +32,13 @@ use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
-/// From this version on an error of the whole request can be told.
+/// First DescribeLogDirs version with a top-level error code.
 const TELLS_ERROR: i16 = 3;
 
-/// Gives up records before an offset.
+/// Handles DeleteRecords: advances the log start offset of each partition.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete_records(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DeleteRecordsRequest<'_> = call.decode()?;
     let image = broker.image();
@@ -81,10 +81,10 @@ pub async fn delete_records(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     call.answer(&DeleteRecordsResponse { topics: topics.collect(), ..Default::default() })
 }
 
-/// How large partitions are, and how much room there is.
+/// Handles DescribeLogDirs: returns the partition sizes and free space of each data directory.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeLogDirsRequest<'_> = call.decode()?;
     if let Err(error) = authorize(broker, call, Operation::Describe, Resource::Cluster) {
@@ -140,13 +140,13 @@ fn described(id: PartitionId, size: u64, offset_lag: i64) -> DescribeLogDirsPart
     }
 }
 
-/// Bytes of the filesystem, in all and free; −1 if it does not say.
+/// Returns the total and available bytes of a data directory's filesystem, or -1 for both if the query fails.
 async fn room(broker: &Broker, data_dir: usize) -> (i64, i64) {
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     match broker.io().disk_space(&broker.config.node.data_dirs[data_dir]).await {
         Ok(space) => (bytes(space.bytes), bytes(space.bytes_available)),
         Err(error) => {
-            tracing::warn!(%error, "the filesystem does not say how much room there is");
+            tracing::warn!(%error, "cannot query free disk space; DescribeLogDirs reports it as unknown");
             (-1, -1)
         }
     }
@@ -157,10 +157,11 @@ fn log_dirs(broker: &Broker) -> Vec<String> {
     broker.config.node.data_dirs.iter().map(absolute).collect()
 }
 
-/// Moves partitions to other data directories, behind everything else: DescribeLogDirs says how far they are.
+/// Handles AlterReplicaLogDirs: starts moving replicas to other data directories in the background. DescribeLogDirs
+/// reports the progress.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AlterReplicaLogDirsRequest<'_> = call.decode()?;
     let allowed = authorize(broker, call, Operation::Alter, Resource::Cluster);
@@ -176,7 +177,7 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
                 pace.spend(1).await;
                 let found = known.and_then(|to| {
                     let id = route::find_anywhere(&image, &topic.name, *partition)?;
-                    let state = image.partition(id.topic_id, id.partition).expect("it was found");
+                    let state = image.partition(id.topic_id, id.partition).expect("the partition was just found in this metadata image");
                     state.replicas.contains(&broker.node_id()).then_some((id, to)).ok_or(ErrorCode::ReplicaNotAvailable)
                 });
                 if let Ok((id, to)) = found {

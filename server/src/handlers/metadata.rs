@@ -1,4 +1,4 @@
-//! Metadata, DescribeCluster and DescribeTopicPartitions: brokers, topics, and who leads what.
+//! Handlers for Metadata, DescribeCluster and DescribeTopicPartitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -34,19 +34,20 @@ use crate::security::access::{OPERATIONS_NOT_ASKED, allows, authorize, authorize
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
-/// From this version on topics may be named by id.
+/// First Metadata version that supports looking up topics by id.
 const BY_ID: i16 = 12;
 
-/// So many partitions are shown at a cost of one (see [`Pace`]).
+/// Partitions described per unit of [`Pace`] cost.
 const PARTITIONS_PER_COST: usize = 8;
 
-/// Brokers and topics; topics that are not there are made, if the client and the broker allow it.
+/// Handles Metadata: returns brokers, topics and partition leaders. Creates missing topics if both the request and the
+/// broker config allow it.
 ///
 /// # Errors
-/// If the request cannot be read, or this broker knows that its answer would be wrong.
+/// If the request is malformed, or this broker knows that its metadata is stale.
 pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: MetadataRequest<'_> = call.decode()?;
-    // Clients keep asking a broker that answers, whatever it says.
+    // Close the connection, because clients keep using any broker that responds at all.
     if broker.core.is_left_behind() {
         return Err(HangUp::LeftBehind);
     }
@@ -73,7 +74,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
                 false => BTreeMap::new(),
             };
             let mut topics = Vec::new();
-            // Kafka answers once who asks twice.
+            // As in Kafka, a topic that is requested twice is returned once.
             let mut seen = BTreeSet::new();
             for asked in asked.iter().filter(|asked| seen.insert((asked.topic_id, asked.name.as_deref()))) {
                 let topic = authorized_topic(broker, call, &image, asked, &made);
@@ -93,7 +94,7 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
             _ => OPERATIONS_NOT_ASKED,
         };
     }
-    // Others may lead by now: its clients are to ask another broker.
+    // Leadership may have moved while this broker is isolated. Report no leader, so that clients try another broker.
     if broker.core.is_isolated() {
         for partition in topics
             .iter_mut()
@@ -122,7 +123,8 @@ pub async fn metadata(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     answer
 }
 
-/// What the client may do to the cluster, if it asks; nothing, if it may not even ask that.
+/// Returns the `cluster_authorized_operations` field. It is empty if the client has no Describe permission on the
+/// cluster.
 fn cluster_operations(broker: &Broker, call: &Call, asked: bool) -> i32 {
     match asked {
         false => OPERATIONS_NOT_ASKED,
@@ -133,8 +135,8 @@ fn cluster_operations(broker: &Broker, call: &Call, asked: bool) -> i32 {
     }
 }
 
-/// A topic that is asked for, unless the client may not see it: then neither an id is shown to who knows the
-/// name, nor a name to who knows the id, and what is not there looks as what is.
+/// Returns the metadata of a requested topic, or an authorization error. The error reveals neither the id for a name,
+/// nor the name for an id, nor whether a named topic exists.
 fn authorized_topic<'a>(
     broker: &Broker,
     call: &Call,
@@ -165,7 +167,7 @@ fn asked_topic<'a>(
     made: &BTreeMap<String, ErrorCode>,
 ) -> MetadataResponseTopic<'a> {
     let name = asked.name.as_deref();
-    // Topic ids may be sent from version 10 on, but were never understood before version 12.
+    // The schema has topic ids from version 10, but Kafka only supports them from version 12.
     if version < BY_ID && (name.is_none() || !asked.topic_id.is_zero()) {
         let name = Some(Str::Borrowed(name.unwrap_or_default()));
         return MetadataResponseTopic {
@@ -193,8 +195,8 @@ fn asked_topic<'a>(
     }
 }
 
-/// Makes the topics that are asked for by name and not there. Even what could be made is answered with
-/// UNKNOWN_TOPIC_OR_PARTITION this time, as Kafka does; the client finds it when it asks again.
+/// Auto-creates the missing topics that are requested by name, and returns the errors by topic. As in Kafka, this
+/// response still reports UNKNOWN_TOPIC_OR_PARTITION for a new topic; the client sees it on retry.
 async fn make_missing(
     broker: &Broker,
     call: &Call,
@@ -211,11 +213,11 @@ async fn make_missing(
     let (mut names, denied): (BTreeSet<&str>, BTreeSet<&str>) = shown.partition(may_create);
     let denied = denied.into_iter().map(|name| (name.to_owned(), ErrorCode::TopicAuthorizationFailed));
     let denied: BTreeMap<String, ErrorCode> = denied.collect();
-    // As ordinary topics they would lose what coordinators keep in them.
+    // Internal topics need their own configs. With the defaults, they would lose coordinator state.
     for kind in Kind::ALL.into_iter().filter(|kind| names.remove(kind.topic())) {
         let Ok(_made) = node::coordinators::make_topic(&broker.core, kind).await else { return denied };
     }
-    // As if the client had asked for them itself: who is over the quota finds them missing.
+    // Charge the client's controller mutation quota. Topics over the quota are not created.
     let quota = Mutations { call, strict: true };
     let partitions = usize::try_from(image.broker_values(broker.settings()).number("num.partitions")).unwrap_or(1);
     names.retain(|_| quota.count(partitions));
@@ -257,7 +259,8 @@ fn known_topic<'t>(image: &MetadataImage, topic: &'t Topic) -> MetadataResponseT
     }
 }
 
-/// A partition as Kafka would show it. There no fenced broker leads, and where all of an ISR are fenced they are the ELR.
+/// A partition's state as Kafka would report it: a fenced broker is never the leader, and an ISR whose members are all
+/// fenced appears as the ELR.
 struct Shown {
     error: ErrorCode,
     leader: i32,
@@ -280,10 +283,10 @@ impl Shown {
     }
 }
 
-/// Brokers alone; or controllers, to who has come by a controller's endpoint.
+/// Handles DescribeCluster: lists the brokers, or the controllers if the request arrived on a controller listener.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe_cluster(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeClusterRequest = call.decode()?;
     let own = call.client.endpoint_type();
@@ -328,13 +331,15 @@ fn check_endpoint_type(own: EndpointType, asked: i8, version: i16) -> Result<(),
     }
 }
 
-/// Any broker passes requests on to the controller: this one, unless clients are not told of it; −1 if there is none.
+/// Returns the controller id to report on a broker listener. Any broker forwards admin requests, so this is the local
+/// broker. If it is fenced, returns another broker, or -1 if there is none.
 fn broker_to_ask(broker: &Broker, call: &Call, image: &MetadataImage) -> i32 {
     let other = || Broker::reachable(image, call.listener()).next().map_or(-1, |(other, _)| other.id);
     if image.is_fenced(broker.node_id()) { other() } else { broker.node_id() }
 }
 
-/// The active controller; −1 if there is none. If that one has no endpoint it is this node, which passes requests on.
+/// Returns the id of the active controller, or -1 if there is none. If that controller has no controller listener,
+/// returns this node, which forwards requests.
 async fn controller_to_ask(broker: &Broker) -> Result<i32, HangUp> {
     let Some(ControllerReply::DescribeQuorum(state)) = broker.core.controller(ControllerRequest::DescribeQuorum).await
     else {
@@ -375,10 +380,10 @@ fn shown_controllers(image: &MetadataImage) -> Vec<DescribeClusterBroker<'_>> {
         .collect()
 }
 
-/// Topics and their partitions, page by page.
+/// Handles DescribeTopicPartitions: returns one page of topics and partitions.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub async fn describe_topic_partitions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeTopicPartitionsRequest<'_> = call.decode()?;
     let image = broker.image();
@@ -391,7 +396,7 @@ pub async fn describe_topic_partitions(broker: &Broker, call: &Call) -> Result<A
     let start = request.cursor.as_ref().map(|cursor| (&*cursor.topic_name, cursor.partition_index));
     let first = start.map_or("", |(name, _)| name);
     let asked: BTreeSet<&str> = request.topics.iter().map(|topic| &*topic.name).collect();
-    // Those of all topics that the client may not see are not spoken of.
+    // When listing all topics, unauthorized ones are silently skipped.
     let all = image.names.range(first.to_owned()..).map(|(name, _)| name.as_str()).take_while(|_| asked.is_empty());
     let (mut names, pace) = (asked.range(first..).copied().chain(all), Pace::new(broker.io()));
     page.left = usize::try_from(request.response_partition_limit)
@@ -410,7 +415,7 @@ pub async fn describe_topic_partitions(broker: &Broker, call: &Call) -> Result<A
     call.answer(&DescribeTopicPartitionsResponse { topics: page.topics, next_cursor: page.next, ..Default::default() })
 }
 
-/// One answer's worth of partitions.
+/// Builds one page of a DescribeTopicPartitions response.
 struct Page<'a> {
     broker: &'a Broker,
     call: &'a Call,
@@ -420,7 +425,7 @@ struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Adds a topic's partitions, from one on, as far as they fit.
+    /// Adds the topic's partitions, starting at index `from`. Sets the next cursor if the page fills up.
     fn add(&mut self, image: &'a MetadataImage, name: &'a str, from: i32) {
         if let Err(error) = authorize(self.broker, self.call, Operation::Describe, Resource::Topic(name)) {
             return self.add_refused(name, error);
@@ -471,7 +476,7 @@ fn described_partition(
     state: &PartitionState,
     partition_index: i32,
 ) -> DescribeTopicPartitionsResponsePartition {
-    // Unlike Metadata it has no error for a partition without a leader.
+    // Unlike Metadata, this API reports no error for a partition without a leader.
     let Shown { leader, isr, elr, offline, .. } = Shown::of(image, state);
     DescribeTopicPartitionsResponsePartition {
         error_code: ErrorCode::None.code(),

@@ -1,8 +1,7 @@
-//! What the broker does for each request, one file for a family of APIs.
+//! The Kafka request handlers, one module per family of APIs.
 //!
-//! A handler decodes its request, asks whether the client may ([`crate::security::access`]), asks the shards or the
-//! controller, and answers. It decides what a client may ask and what it is told; it knows neither sockets nor
-//! files.
+//! A handler decodes its request, authorizes it ([`crate::access`]), calls the shards or the controller, and builds the
+//! response. Handlers never touch sockets or files.
 
 pub mod acls;
 pub mod api_versions;
@@ -41,7 +40,7 @@ use engine::protocol::{ErrorCode, Refusal, Str};
 use crate::broker::Broker;
 use crate::limits;
 
-/// Code and sentence of a result, as answers have them.
+/// Converts a result to the error code and error message fields of a response.
 pub(crate) fn outcome<T>(result: &Result<T, Refusal>) -> (i16, Option<Str<'_>>) {
     match result {
         Ok(_) => (ErrorCode::None.code(), None),
@@ -49,13 +48,14 @@ pub(crate) fn outcome<T>(result: &Result<T, Refusal>) -> (i16, Option<Str<'_>>) 
     }
 }
 
-/// Room to work out an answer that may be far longer than its request: a few at a time, for until their answers are
-/// written down nobody knows how much memory they take.
+/// Waits for a permit to build a response that may be far larger than its request. Only a few are built at a time,
+/// because their memory use is unknown until they are encoded.
 pub(crate) async fn turn_to_tell(broker: &Broker) -> Reservation {
     part_of_replies(broker, limits::TOLD_AT_ONCE).await
 }
 
-/// As above, where that is much more than the answer: one at a time.
+/// Waits for an exclusive permit to build a response, for cases where building it takes much more memory than the
+/// encoded result.
 pub(crate) async fn turn_to_tell_alone(broker: &Broker) -> Reservation {
     part_of_replies(broker, 1).await
 }
@@ -67,14 +67,14 @@ async fn part_of_replies(broker: &Broker, parts: usize) -> Reservation {
     held
 }
 
-/// Whether a request that changes the cluster leaves any time for it. As in Kafka, whose controller looks at the
-/// deadline before it decides, nothing happens if it does not.
+/// Rejects an admin request whose timeout is not positive. Kafka's controller likewise checks the deadline first and
+/// then changes nothing.
 pub(crate) fn in_time(timeout_ms: i32) -> Result<(), ErrorCode> {
     if timeout_ms > 0 { Ok(()) } else { Err(ErrorCode::RequestTimedOut) }
 }
 
-/// The deadline of a request that waits for this broker's own disk. In Kafka the client's time begins when the leader has
-/// appended, and is for the other replicas alone: here the leader's own flush, however short the time, gets
+/// Returns the deadline for a request that waits for the local disk. In Kafka the client's timeout starts after the
+/// leader's append and covers only replication. Here it also covers the leader's flush, so it is raised to at least
 /// [`limits::LEAST_FLUSH_WAIT`].
 pub(crate) fn flush_deadline(now: Instant, timeout_ms: i32) -> Instant {
     now + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(limits::LEAST_FLUSH_WAIT)

@@ -1,4 +1,4 @@
-//! ListOffsets and OffsetForLeaderEpoch: offsets by time, by name and by leader epoch.
+//! Handlers for ListOffsets and OffsetForLeaderEpoch.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,15 +20,15 @@ use crate::call::{Answer, Call, HangUp};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 
-/// Asks for the record with the greatest timestamp, in place of a time.
+/// Special ListOffsets timestamp that selects the record with the largest timestamp.
 const GREATEST_TIMESTAMP: i64 = -3;
-/// Who calls itself so is answered by followers too.
+/// Special replica id with which ListOffsets may also be served by followers.
 const DEBUGGING_REPLICA: i32 = -2;
 
-/// Offsets by time, or by one of the names below.
+/// Handles ListOffsets: looks up offsets by timestamp, or by a special value such as earliest or latest.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ListOffsetsRequest<'_> = call.decode()?;
     let (read_committed, of_any_replica) = (request.isolation_level == 1, request.replica_id == DEBUGGING_REPLICA);
@@ -61,7 +61,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
             listed.push(ListedOffset::unknown(found.err().unwrap_or(ErrorCode::None)));
         }
     }
-    // To look for a time, or for the greatest, unpacks a batch of each partition.
+    // A timestamp lookup decompresses one batch per partition, so limit how many run at once.
     let is_time = |timestamp: i64| timestamp >= 0 || timestamp == GREATEST_TIMESTAMP;
     let by_time = request.topics.iter().flat_map(|topic| &topic.partitions).any(|asked| is_time(asked.timestamp));
     let _turn = if by_time { Some(turn_to_tell(broker).await) } else { None };
@@ -76,8 +76,8 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&ListOffsetsResponse { topics, ..Default::default() })
 }
 
-/// The names that offsets have in place of a time, and the version that brought each: latest, earliest, that
-/// of the greatest timestamp, earliest local, latest tiered. A later Kafka has more.
+/// Checks that the request version supports a special timestamp: latest (-1), earliest (-2), max timestamp (-3),
+/// earliest local (-4) or latest tiered (-5). Values added by later Kafka releases are rejected.
 fn check_timestamp(timestamp: i64, version: i16) -> Result<(), ErrorCode> {
     let since = match timestamp {
         -2.. => return Ok(()),
@@ -99,10 +99,10 @@ fn listed_offset(partition_index: i32, result: &ListedOffset) -> ListOffsetsPart
     }
 }
 
-/// Where leader epochs end.
+/// Handles OffsetForLeaderEpoch: returns the end offset of a leader epoch for each partition.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn for_leader_epoch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: OffsetForLeaderEpochRequest<'_> = call.decode()?;
     let pace = Pace::new(broker.io());

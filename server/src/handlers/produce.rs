@@ -1,7 +1,7 @@
-//! Produce: batches to their shards, and what became of them.
+//! The Produce handler: routes record batches to their shards and collects the results.
 //!
-//! [`start`] has sent every batch to its shard when it returns, so that the order of a connection's requests
-//! is the order in which they enter their partitions. What is in a batch is for the shard to check.
+//! [`start`] returns only after every batch has been sent to its shard, so a connection's batches reach their
+//! partitions in request order. The shard validates the contents of a batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -35,21 +35,21 @@ use crate::security::authorizer::{Operation, Resource};
 /// The client id under which Kafka's own tools may write internal topics.
 const ADMIN_CLIENT: &str = "__admin_client";
 
-/// From this version on the broker adds partitions to transactions (KIP-890).
+/// First Produce version in which the broker adds partitions to the transaction implicitly (KIP-890).
 const ADDS_PARTITIONS: i16 = 12;
-/// From this version on clients know TRANSACTION_ABORTABLE.
+/// First Produce version whose clients understand TRANSACTION_ABORTABLE.
 const KNOWS_ABORTABLE: i16 = 11;
-/// From this version on the answer says who leads (KIP-951).
+/// First Produce version whose response includes the current leader (KIP-951).
 const NAMES_LEADERS: i16 = 10;
 
-/// A Produce whose batches are on their way.
+/// A Produce request that is waiting for replies from its shards.
 pub struct UnderWay {
     broker: Rc<Broker>,
     call: Call,
     sent: Sent,
 }
 
-/// What was sent, and what has come back.
+/// The per-partition results of a Produce request, and the shard replies still outstanding.
 struct Sent {
     acks: i16,
     topics: Vec<TopicParts>,
@@ -57,7 +57,8 @@ struct Sent {
     waiting: Vec<(Receiver<Reply>, Vec<usize>)>,
 }
 
-/// A topic of the request; its partitions are those that follow the ones of the topic before it.
+/// A topic of the request. Its results are the next `partitions` entries of `outcomes` after those of the previous
+/// topic.
 struct TopicParts {
     name: Bytes,
     id: Uuid,
@@ -70,11 +71,11 @@ struct Outcome {
     produced: Produced,
 }
 
-/// Sends the batches of a request to their shards. Those of transactions are verified first; nothing that the
-/// client sends after them overtakes them.
+/// Charges the produce quota and sends the request's batches to their shards. Transactional batches are verified first,
+/// and later requests on the connection cannot overtake them.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<UnderWay, HangUp> {
     let throttle = call.quotas.record(&call.client, call.client_id(), Kind::Produce, call.size() as f64);
     call.throttle(throttle);
@@ -85,7 +86,7 @@ pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<UnderWay, HangUp> 
     Ok(UnderWay { broker: broker.clone(), call, sent })
 }
 
-/// Checks the batches and sends them on.
+/// Decodes and authorizes the request, then sends one message to each shard involved.
 async fn send(broker: &Rc<Broker>, call: &Call) -> Result<Sent, HangUp> {
     let request: ProduceRequest<'_> = call.decode()?;
     let acks = request.acks;
@@ -123,9 +124,9 @@ async fn send(broker: &Rc<Broker>, call: &Call) -> Result<Sent, HangUp> {
     Ok(Sent { acks, topics, outcomes, waiting })
 }
 
-/// The bytes that a decoded field borrows from the frame.
+/// Returns the slice of the request frame that holds `records`.
 fn bytes_of<'a>(records: &'a Records<'_>) -> &'a [u8] {
-    records.slices().next().expect("decoded records are one slice")
+    records.slices().next().expect("decoded records are one contiguous slice")
 }
 
 fn unappended(error: ErrorCode) -> Produced {
@@ -139,7 +140,7 @@ fn unappended(error: ErrorCode) -> Produced {
     }
 }
 
-/// What is checked before a batch is sent to its shard.
+/// The authorization and validity checks applied to each batch before it is sent to its shard.
 struct Checks<'b> {
     broker: &'b Broker,
     call: &'b Call,
@@ -179,12 +180,14 @@ impl<'b> Checks<'b> {
         if self.duplicates.contains(&(topic.topic_id, &*topic.name, partition)) {
             return Err(ErrorCode::InvalidRequest);
         }
-        // A follower's shard refuses it, and remembers that in case it leads when the producer's next batch comes.
+        // Leave the leadership check to the shard. A follower remembers that it rejected the batch, in case it is the
+        // leader when the producer's next batch arrives.
         route::find_any_partition(found, partition)
     }
 }
 
-/// Verifies the transactional batches among `parts`; those that are refused are taken out.
+/// Verifies the transactional batches in `parts`. Removes the rejected ones and returns their errors by position in the
+/// request.
 async fn verify(
     broker: &Broker,
     transactional_id: &str,
@@ -205,7 +208,7 @@ async fn verify(
     if wanted.is_empty() {
         return Ok(BTreeMap::new());
     }
-    // A request is one producer's.
+    // All transactional batches in a request must come from the same producer.
     let mixed = wanted.iter().any(|other| other.producer != wanted[0].producer);
     let verified = match mixed {
         true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
@@ -230,7 +233,7 @@ fn may_write_transactionally(broker: &Broker, call: &Call, request: &ProduceRequ
     }
 }
 
-/// What refuses all partitions of a request alike.
+/// Checks for errors that fail the whole request: invalid `acks`, or transactional batches without a transactional id.
 async fn check_whole(request: &ProduceRequest<'_>, pace: &Pace) -> Result<(), ErrorCode> {
     if !(-1..=1).contains(&request.acks) {
         return Err(ErrorCode::InvalidRequiredAcks);
@@ -251,7 +254,8 @@ fn is_transactional(records: &[u8]) -> bool {
     batches(records).map_while(Result::ok).any(|batch: BatchView<'_>| batch.attributes().is_transactional())
 }
 
-/// Partitions that the request names more than once. Of their batches none can be said to come first.
+/// Returns the partitions that appear more than once in the request. They are rejected because the order of their
+/// batches is undefined.
 async fn duplicates<'r>(request: &'r ProduceRequest<'_>, pace: &Pace) -> BTreeSet<(Uuid, &'r str, i32)> {
     let one = matches!(&request.topic_data[..], [topic] if topic.partition_data.len() == 1);
     let mut seen = BTreeSet::new();
@@ -272,16 +276,17 @@ async fn duplicates<'r>(request: &'r ProduceRequest<'_>, pace: &Pace) -> BTreeSe
 }
 
 impl UnderWay {
-    /// How long the client shall be silent for what it has sent.
+    /// Returns the throttle time incurred by this request.
     pub fn throttled(&self) -> Duration {
         self.call.throttled()
     }
 
-    /// The answer, when every shard has answered. The future may be dropped and asked for again.
+    /// Waits for all shards and builds the response. Cancel-safe: the future may be dropped and the method called
+    /// again.
     pub async fn answer(&mut self) -> Answer {
         while let Some((receiver, places)) = self.sent.waiting.last_mut() {
             let Some(Reply::Produce(produced)) = receiver.await else { return Answer::hang_up() };
-            assert_eq!(produced.len(), places.len(), "a shard answers each part");
+            assert_eq!(produced.len(), places.len(), "a shard returns one result per partition");
             for (place, produced) in places.iter().zip(produced) {
                 self.sent.outcomes[*place].produced = produced;
             }
@@ -291,26 +296,26 @@ impl UnderWay {
             0 => self.silence(),
             _ => self.call.answer(&self.response(&mut Leaders::new(&self.broker, &self.call)).await).unwrap_or_else(
                 |error| {
-                    tracing::error!(%error, "a Produce could not be answered");
+                    tracing::error!(%error, "cannot encode a Produce response; closing the connection");
                     Answer::hang_up()
                 },
             ),
         };
-        // Not before: until here it may be asked for again.
+        // Count only after the last await, because up to there the future may be cancelled and restarted.
         let refused = &self.broker.io().stats().produce_errors;
         self.sent.outcomes.iter().for_each(|outcome| refused.note(outcome.produced.error.code()));
         self.call.count(&answer);
-        // Or it would hold one kind of memory while the answer waits for another.
+        // Do not hold decoding memory while waiting for response memory.
         self.call.unpacked.take();
         answer
     }
 
-    /// acks=0 asks for no answer; that something went wrong is told by closing the connection.
+    /// Completes a request with acks=0. No response is sent, and an error is signalled by closing the connection.
     fn silence(&self) -> Answer {
         match self.sent.outcomes.iter().find(|outcome| outcome.produced.error != ErrorCode::None) {
             None => Answer { throttle: self.call.throttled(), ..Answer::nothing() },
             Some(outcome) => {
-                tracing::debug!(error = outcome.produced.error.name(), "a Produce with acks=0 failed");
+                tracing::debug!(error = outcome.produced.error.name(), "a Produce request with acks=0 failed; closing the connection");
                 Answer::hang_up()
             }
         }
@@ -323,7 +328,7 @@ impl UnderWay {
         for topic in &self.sent.topics {
             let of_topic = outcomes.by_ref().take(topic.partitions);
             let partition_responses = pace.map(of_topic, |outcome| self.partition_response(outcome, leaders)).await;
-            let name = std::str::from_utf8(&topic.name).expect("the request was decoded from it");
+            let name = std::str::from_utf8(&topic.name).expect("the topic name was validated as UTF-8 when the request was decoded");
             responses.push(TopicProduceResponse { name: Str::Borrowed(name), topic_id: topic.id, partition_responses });
         }
         ProduceResponse { responses, node_endpoints: leaders.produce_endpoints(), ..Default::default() }

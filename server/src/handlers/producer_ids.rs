@@ -1,5 +1,7 @@
-//! InitProducerId: ids from blocks that the controller gives out for good; with a transactional id, the id and
-//! epoch that its coordinator decides on.
+//! The InitProducerId handler.
+//!
+//! Idempotent producers get ids from per-core blocks, which the controller allocates and never reuses. Transactional
+//! producers get their id and epoch from the transaction coordinator.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -17,13 +19,13 @@ use crate::limits;
 use crate::security::access::{allows, allows_on_any_topic, authorize};
 use crate::security::authorizer::{Operation, Resource};
 
-/// From this version on PRODUCER_FENCED is told apart from INVALID_PRODUCER_EPOCH.
+/// First InitProducerId version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
 const TELLS_FENCED: i16 = 4;
 
-/// Gives a producer its id and epoch.
+/// Handles InitProducerId: assigns a producer id and epoch.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn init(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: InitProducerIdRequest<'_> = call.decode()?;
     let allowed = may(broker, call, &request).and_then(|()| check(&request));
@@ -49,7 +51,8 @@ pub async fn init(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     })
 }
 
-/// An idempotent producer must be allowed to write somewhere.
+/// Requires Write on the transactional id. Without one, requires IdempotentWrite on the cluster or Write on at least
+/// one topic.
 fn may(broker: &Broker, call: &Call, request: &InitProducerIdRequest<'_>) -> Result<(), ErrorCode> {
     match request.transactional_id.as_deref() {
         Some(id) => authorize(broker, call, Operation::Write, Resource::TransactionalId(id)),
@@ -62,7 +65,7 @@ fn may(broker: &Broker, call: &Call, request: &InitProducerIdRequest<'_>) -> Res
 fn check(request: &InitProducerIdRequest<'_>) -> Result<(), ErrorCode> {
     match request.transactional_id.as_deref() {
         Some("") => Err(ErrorCode::InvalidRequest),
-        // An id comes with its epoch, or neither.
+        // The producer id and epoch must be both set or both absent.
         _ if (request.producer_id == -1) != (request.producer_epoch == -1) => Err(ErrorCode::InvalidRequest),
         _ => Ok(()),
     }
@@ -86,13 +89,13 @@ async fn init_transactional(
     };
     Ok(match verification::ask(broker, id, init).await? {
         Ok(TransactionReply::Producer(producer)) => Ok(producer),
-        Ok(other) => unreachable!("not the answer to this question: {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to InitProducerId: {other:?}"),
         Err(error) => Err(error),
     })
 }
 
-/// The next id of this core's block, or the first of a new one. What two requests at once take too much is
-/// never given out: ids may have gaps.
+/// Returns the next producer id from this core's block, allocating a new block if it is empty. If two requests allocate
+/// concurrently, the rest of one block is discarded, so ids may have gaps.
 pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     if let Some(id) = broker.producer_ids.borrow_mut().next() {
         return Ok(id);
@@ -103,7 +106,8 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     Ok(id)
 }
 
-/// Keeps half a block at hand for ever, so that producers can begin while a cluster has no controller.
+/// Background task that keeps at least half a block of producer ids in reserve, so that producers can start while the
+/// cluster has no active controller.
 pub async fn keep_ids_at_hand(broker: Rc<Broker>) {
     loop {
         let left = |ids: &Range<i64>| ids.end - ids.start;
@@ -121,7 +125,7 @@ async fn allocate(broker: &Broker) -> Result<Range<i64>, ErrorCode> {
         return Err(ErrorCode::CoordinatorNotAvailable);
     };
     let block = allocated.map_err(|refusal| match refusal.error {
-        // No controller has answered: clients ask again after this one.
+        // No controller responded. Return an error that clients retry.
         ErrorCode::RequestTimedOut => ErrorCode::CoordinatorLoadInProgress,
         error => error,
     })?;

@@ -1,4 +1,5 @@
-//! The quorum that keeps the metadata: who votes in it, and changes of that. A broker that is alone is the whole quorum.
+//! Handlers for the metadata quorum: DescribeQuorum, AddRaftVoter and RemoveRaftVoter. A single-node broker reports
+//! itself as the only voter.
 
 use std::rc::Rc;
 
@@ -21,16 +22,16 @@ use crate::call::{Answer, Call, HangUp};
 use crate::config::host_and_port;
 use crate::security::authorizer::Operation;
 
-/// The name under which the metadata log is asked for.
+/// The topic name by which DescribeQuorum refers to the metadata log.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// The longest name of a host (RFC 1035).
+/// Maximum length of a host name in bytes (RFC 1035).
 const MOST_HOST_BYTES: usize = 255;
 
-/// Who votes in the quorum, and how far they are.
+/// Handles DescribeQuorum: returns the leader, voters and observers, with their replication progress.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeQuorumRequest<'_> = call.decode()?;
     let state = match may(broker, call, Operation::Describe) {
@@ -102,10 +103,10 @@ fn quorum_of(state: &QuorumState, topic: &str, partition_index: i32) -> Response
     }
 }
 
-/// Gives a node a vote that follows the metadata already.
+/// Handles AddRaftVoter: promotes a node that already replicates the metadata log to voter.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn add_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AddRaftVoterRequest<'_> = call.decode()?;
     let listener = request.listeners.first().filter(|listener| listener.host.len() <= MOST_HOST_BYTES);
@@ -119,10 +120,10 @@ pub async fn add_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     call.answer(&AddRaftVoterResponse { error_code, error_message, ..Default::default() })
 }
 
-/// Takes a vote away.
+/// Handles RemoveRaftVoter: removes a voter from the quorum.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn remove_voter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: RemoveRaftVoterRequest<'_> = call.decode()?;
     let result = match may_change(broker, call, request.cluster_id.as_deref()) {

@@ -1,4 +1,4 @@
-//! DescribeClientQuotas and AlterClientQuotas.
+//! Handlers for DescribeClientQuotas and AlterClientQuotas.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -25,10 +25,10 @@ fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal
     authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
 }
 
-/// Shows the quotas that a filter means.
+/// Handles DescribeClientQuotas: returns the quotas that match a filter.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeClientQuotasRequest<'_> = call.decode()?;
     let components: Vec<_> = request
@@ -58,10 +58,10 @@ fn named(kind: &'static str, name: Option<&str>) -> EntityData<'static> {
     EntityData { entity_type: Str::Borrowed(kind), entity_name: name.map(owned) }
 }
 
-/// Changes quotas.
+/// Handles AlterClientQuotas: sets or removes quotas.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AlterClientQuotasRequest<'_> = call.decode()?;
     let results = match may(broker, call, Operation::AlterConfigs) {

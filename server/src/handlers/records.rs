@@ -1,36 +1,36 @@
-//! Memory for the records of an answer, between their reading and their writing.
+//! Memory accounting for fetched records, from when they are read until the response is written.
 //!
-//! The invariant: records are read only when there is memory for them, or for one batch of the default largest size.
-//! A reader that finds none waits for it, in its turn if need be, and shows no records if its time is over before.
+//! Invariant: a read starts only after memory is reserved for the requested size, or at least for one batch of the
+//! default maximum size. A fetch that gets no memory waits its turn, and returns no records if it times out first.
 
 use engine::accounts::{Accounts, Class, Reservation};
 use futures_lite::future;
 
-/// With less, nothing is read: one batch of the default largest size.
+/// Smallest reservation to which a larger read is scaled down, in bytes: one batch of the default maximum size.
 const LEAST_BYTES: usize = 1 << 20;
 
-/// Of the memory that is left a read takes this part at most, so that there is some for the next.
+/// Divisor that limits one read to a fraction of the free response memory, leaving some for other fetches.
 const FAIR_PART: usize = 4;
 
-/// What an answer's records hold of the core's memory.
+/// The memory reserved for the records of one fetch response.
 pub struct RecordsRoom {
     accounts: Accounts,
     held: Reservation,
-    /// What was missing when there was not enough.
+    /// Bytes that the last failed reservation needed; 0 if there is no shortfall.
     missing: usize,
-    /// What was waited for, and is reserved for the next read.
+    /// Bytes obtained by `wait` and set aside for the next read.
     prepaid: usize,
 }
 
 impl RecordsRoom {
-    /// Nothing yet.
+    /// Creates an empty reservation.
     pub fn new(accounts: &Accounts) -> RecordsRoom {
         let held = accounts.nothing(Class::Answers);
         RecordsRoom { accounts: accounts.clone(), held, missing: 0, prepaid: 0 }
     }
 
-    /// Reserves memory for a read of `wanted` bytes at most; gives how many may be read, or `None` if there is not
-    /// enough for any.
+    /// Reserves memory for a read of up to `wanted` bytes. Returns how many bytes may be read, or `None` if too little
+    /// memory is free.
     pub fn take(&mut self, wanted: usize) -> Option<usize> {
         let prepaid = std::mem::take(&mut self.prepaid);
         if prepaid > 0 {
@@ -49,8 +49,8 @@ impl RecordsRoom {
         is_taken.then_some(fair)
     }
 
-    /// Makes it hold the `bytes` that were read, be they fewer or more than expected; false if there is no room for them: then it
-    /// holds what it did, and [`RecordsRoom::settle_some`] says what can stay.
+    /// Resizes the reservation to the `bytes` actually read. If it cannot grow that far, leaves it unchanged and
+    /// returns false; [`RecordMemory::settle_prefix`] then determines which records to keep.
     pub fn settle(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.held.bytes());
         if more > 0 && !self.held.try_grow(more) {
@@ -60,11 +60,11 @@ impl RecordsRoom {
         true
     }
 
-    /// After more was read than there is room for: holds as many of the leading parts, with so many bytes each, as fit, and gives
-    /// how many that are. If none does, it holds nothing, and the first is missing.
+    /// Reserves memory for as many leading `parts` (sizes in bytes) as fit, and returns their count. If none fit,
+    /// releases everything and records the first non-empty part as the shortfall.
     pub fn settle_some(&mut self, parts: &[usize]) -> usize {
         let held = self.held.bytes();
-        // Others may have a right to what is left.
+        // Other waiters may have priority for the free memory, so fall back to the amount already held.
         for most in [held + self.accounts.left(Class::Answers), held] {
             let sums = parts.iter().scan(0, |sum, bytes| {
                 *sum += bytes;
@@ -81,17 +81,17 @@ impl RecordsRoom {
         0
     }
 
-    /// Takes note that the `bytes` are there, room or not: they cannot be let go.
+    /// Sets the reservation to `bytes` even if that exceeds the budget. For records that cannot be dropped.
     pub fn settle_in_any_case(&mut self, bytes: usize) {
         self.held.hold(bytes);
     }
 
-    /// Whether there was not enough memory.
+    /// Returns true if a reservation failed and the fetch should wait for memory.
     pub fn is_missing(&self) -> bool {
         self.missing > 0
     }
 
-    /// Waits for what was missing; false if `time_is_over` before it is there.
+    /// Waits until the shortfall is reserved. Returns false if `timeout` completes first.
     pub async fn wait(&mut self, time_is_over: impl Future<Output = ()>) -> bool {
         let missing = std::mem::take(&mut self.missing);
         let grown = async {
@@ -107,7 +107,7 @@ impl RecordsRoom {
         is_there
     }
 
-    /// The reservation, for the answer.
+    /// Returns the reservation, to be held by the response.
     pub fn into_held(self) -> Reservation {
         self.held
     }
@@ -130,11 +130,11 @@ mod tests {
         let given = readers.iter_mut().filter_map(|reader| reader.take(50 << 20)).count();
         assert_eq!(given, limit / LEAST_BYTES);
         assert!(accounts.used(Class::Answers) <= limit);
-        // One of those that found none has its turn, and the next when that one has written.
+        // One waiting reader may exceed the limit. The next may do so once that reader's response is written.
         assert!(readers[98].is_missing() && waited(&mut readers[98]));
         assert!(!waited(&mut readers[99]));
         assert_eq!(readers[98].take(50 << 20), Some(LEAST_BYTES));
-        assert!(readers[98].settle(3 << 20), "in his turn he may have one large batch");
+        assert!(readers[98].settle(3 << 20), "the reader whose turn it is may hold one large batch");
         assert!(accounts.exceeded().is_empty());
         readers.truncate(99);
         drop(readers.pop().map(RecordsRoom::into_held));
@@ -149,7 +149,7 @@ mod tests {
     fn a_batch_for_which_there_is_no_room_goes_and_is_waited_for() {
         let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
         let limit = accounts.limit(Class::Answers);
-        let others = accounts.try_reserve(Class::Answers, limit - LEAST_BYTES).expect("there is room");
+        let others = accounts.try_reserve(Class::Answers, limit - LEAST_BYTES).expect("the budget has enough free memory");
         let mut reader = RecordsRoom::new(&accounts);
         assert_eq!(reader.take(LEAST_BYTES), Some(LEAST_BYTES));
         assert!(!reader.settle(2 * LEAST_BYTES));
@@ -166,11 +166,11 @@ mod tests {
     fn what_a_reader_has_room_for_stays_its_own_though_others_wait() {
         let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
         let limit = accounts.limit(Class::Answers);
-        let others = accounts.try_reserve(Class::Answers, limit - LEAST_BYTES).expect("there is room");
+        let others = accounts.try_reserve(Class::Answers, limit - LEAST_BYTES).expect("the budget has enough free memory");
         let [mut reader, mut in_turn, mut next] = [(); 3].map(|()| RecordsRoom::new(&accounts));
         assert_eq!(reader.take(3 * LEAST_BYTES), Some(LEAST_BYTES));
         assert_eq!((in_turn.take(LEAST_BYTES), next.take(LEAST_BYTES)), (None, None));
-        assert!(waited(&mut in_turn), "it is the turn of one");
+        assert!(waited(&mut in_turn), "one waiting reader may exceed the limit");
         let mut waits = Box::pin(next.wait(std::future::pending()));
         assert!(future::block_on(future::poll_once(&mut waits)).is_none());
         let batch = LEAST_BYTES / 10 * 9;

@@ -1,6 +1,6 @@
-//! From a client's names to partitions, and from partitions to the shards that own them.
+//! Resolves the topics and partitions of a request and routes them to the shards that own them.
 //!
-//! The invariant: parts that go to one shard keep the order in which the client named them.
+//! Invariant: the partitions sent to one shard keep their request order.
 
 use engine::metadata::image::{MetadataImage, Topic};
 use engine::metadata::partitions::PartitionState;
@@ -12,7 +12,7 @@ use crate::broker::Broker;
 use crate::call::Call;
 use crate::call::HangUp;
 
-/// The topic that a client names by id, if it gives one, or else by name.
+/// Looks up a topic by `id`, or by `name` if the id is zero.
 ///
 /// # Errors
 /// UNKNOWN_TOPIC_ID or UNKNOWN_TOPIC_OR_PARTITION.
@@ -23,15 +23,15 @@ pub fn find_topic<'i>(image: &'i MetadataImage, name: &str, id: Uuid) -> Result<
     image.topics.get(&id).map(|topic| &**topic).ok_or(ErrorCode::UnknownTopicId)
 }
 
-/// A partition's record in the metadata, if there is such a partition.
+/// Returns a partition's metadata, or `None` if the topic has no such partition.
 pub fn partition_state(topic: &Topic, partition: i32) -> Option<&PartitionState> {
     topic.partitions.get(usize::try_from(partition).ok()?)
 }
 
-/// A partition that this broker leads.
+/// Resolves a partition that this broker must lead.
 ///
 /// # Errors
-/// UNKNOWN_TOPIC_OR_PARTITION, or NOT_LEADER_OR_FOLLOWER if another broker leads it.
+/// UNKNOWN_TOPIC_OR_PARTITION, or NOT_LEADER_OR_FOLLOWER if this broker is not the leader.
 pub fn find_partition(broker: &Broker, topic: &Topic, partition: i32) -> Result<PartitionId, ErrorCode> {
     let state = partition_state(topic, partition).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     match state.leader == broker.node_id() {
@@ -40,15 +40,15 @@ pub fn find_partition(broker: &Broker, topic: &Topic, partition: i32) -> Result<
     }
 }
 
-/// A partition of the topic of that name, if this broker leads it.
+/// Resolves a topic name and index to a partition that this broker must lead.
 ///
 /// # Errors
-/// As [`find_topic`] and [`find_partition`].
+/// The errors of [`find_topic`] and [`find_partition`].
 pub fn find(broker: &Broker, image: &MetadataImage, topic: &str, partition: i32) -> Result<PartitionId, ErrorCode> {
     find_partition(broker, find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
-/// A partition of the topic, whoever leads it.
+/// Resolves a partition of `topic` without checking leadership.
 ///
 /// # Errors
 /// UNKNOWN_TOPIC_OR_PARTITION.
@@ -57,7 +57,7 @@ pub fn find_any_partition(topic: &Topic, partition: i32) -> Result<PartitionId, 
     Ok(PartitionId { topic_id: topic.id, partition })
 }
 
-/// One of the topic of that name.
+/// Resolves a topic name and index to a partition without checking leadership.
 ///
 /// # Errors
 /// UNKNOWN_TOPIC_OR_PARTITION.
@@ -65,40 +65,41 @@ pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Resu
     find_any_partition(find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
-/// Parts of a request on their way to the shards that own their partitions.
+/// Groups the per-partition parts of a request by owning shard, so that each shard gets one message.
 pub struct Fan<'b, T> {
     broker: &'b Broker,
     groups: Vec<Group<T>>,
 }
 
-/// The parts of one shard.
+/// The parts of a request that go to one shard.
 pub struct Group<T> {
-    /// The shard.
+    /// Index of the destination shard.
     pub shard: usize,
-    /// Each part's place in the request.
+    /// The position of each part in the original request.
     pub places: Vec<usize>,
-    /// The parts.
+    /// The per-partition parts, in request order.
     pub parts: Vec<T>,
 }
 
-/// Takes the results out of a shard's reply of that kind; another one is a fault of this program.
+/// Builds a closure that extracts the results from the shard reply variant `$kind`. Any other variant is a bug and
+/// panics.
 macro_rules! results {
     ($kind:ident) => {
         |reply| match reply {
             engine::shard::message::Reply::$kind(results) => results,
-            other => unreachable!("not the answer to this question: {other:?}"),
+            other => unreachable!("the shard's reply does not match the request type: {other:?}"),
         }
     };
 }
 pub(crate) use results;
 
 impl<'b, T> Fan<'b, T> {
-    /// For the shards of `broker`.
+    /// Creates an empty fan-out over the shards of `broker`.
     pub fn new(broker: &'b Broker) -> Fan<'b, T> {
         Fan { broker, groups: Vec::new() }
     }
 
-    /// Adds the part for `id`, which stands at `place` in the request.
+    /// Adds the part for partition `id`, which is at `position` in the request.
     pub fn add(&mut self, id: PartitionId, place: usize, part: T) {
         let shard = owner(id, self.broker.core.shards());
         if let Some(group) = self.groups.iter_mut().find(|group| group.shard == shard) {
@@ -109,15 +110,16 @@ impl<'b, T> Fan<'b, T> {
         self.groups.push(Group { shard, places: vec![place], parts: vec![part] });
     }
 
-    /// The parts by shard.
+    /// Returns the parts grouped by shard.
     pub fn into_groups(self) -> Vec<Group<T>> {
         self.groups
     }
 
-    /// Asks all shards at once, each for its parts; gives each part's place in the request, and its result.
+    /// Sends each shard its parts concurrently and waits for all replies. Yields each part's position in the request
+    /// with its result.
     ///
     /// # Errors
-    /// If the node stops.
+    /// If the node is shutting down.
     pub async fn ask<R>(
         self,
         request: impl Fn(Vec<T>) -> Request,
@@ -130,14 +132,14 @@ impl<'b, T> Fan<'b, T> {
         let mut answered = Vec::with_capacity(asked.len());
         for (places, reply) in asked {
             let results = results(reply.await.ok_or(HangUp::Stopping)?);
-            assert_eq!(results.len(), places.len(), "a shard answers each part");
+            assert_eq!(results.len(), places.len(), "a shard returns one result per partition");
             answered.push(places.into_iter().zip(results));
         }
         Ok(answered.into_iter().flatten())
     }
 }
 
-/// Who leads a partition that was asked for in vain, so that the client need not ask (KIP-951).
+/// Collects the current leaders to report with leadership errors, which saves the client a Metadata request (KIP-951).
 pub struct Leaders<'b> {
     broker: &'b Broker,
     listener: &'b str,
@@ -145,12 +147,12 @@ pub struct Leaders<'b> {
 }
 
 impl<'b> Leaders<'b> {
-    /// None yet.
+    /// Creates an empty set of hints for the request's listener.
     pub fn new(broker: &'b Broker, call: &'b Call) -> Leaders<'b> {
         Leaders { broker, listener: call.listener(), named: Vec::new() }
     }
 
-    /// The leader and its epoch, to be named in the answer.
+    /// Returns the partition's leader id and epoch, and remembers to include that broker's endpoint in the response.
     pub fn name(&mut self, id: PartitionId) -> Option<(i32, i32)> {
         let image = self.broker.image();
         let state = image.partition(id.topic_id, id.partition)?;
@@ -160,7 +162,7 @@ impl<'b> Leaders<'b> {
         Some((state.leader, state.leader_epoch))
     }
 
-    /// Where the named brokers are, of those that are known.
+    /// Returns the id, host and port of each collected leader that is reachable.
     fn endpoints(&self) -> impl Iterator<Item = (i32, String, u16)> {
         let image = if self.named.is_empty() { None } else { Some(self.broker.image()) };
         self.named.iter().filter_map(move |id| {
@@ -169,7 +171,7 @@ impl<'b> Leaders<'b> {
         })
     }
 
-    /// The brokers for an answer to Produce.
+    /// Returns the `node_endpoints` field of a Produce response.
     pub fn produce_endpoints(&self) -> Vec<produce::NodeEndpoint<'static>> {
         let endpoint = |(node_id, host, port): (i32, _, u16)| produce::NodeEndpoint {
             node_id,
@@ -180,7 +182,7 @@ impl<'b> Leaders<'b> {
         self.endpoints().map(endpoint).collect()
     }
 
-    /// The brokers for an answer to ShareFetch.
+    /// Returns the `node_endpoints` field of a ShareFetch response.
     pub fn share_fetch_endpoints(&self) -> Vec<share_fetch::NodeEndpoint<'static>> {
         let endpoint = |(node_id, host, port): (i32, _, u16)| share_fetch::NodeEndpoint {
             node_id,
@@ -191,7 +193,7 @@ impl<'b> Leaders<'b> {
         self.endpoints().map(endpoint).collect()
     }
 
-    /// The brokers for an answer to ShareAcknowledge.
+    /// Returns the `node_endpoints` field of a ShareAcknowledge response.
     pub fn share_acknowledge_endpoints(&self) -> Vec<share_acknowledge::NodeEndpoint<'static>> {
         let endpoint = |(node_id, host, port): (i32, _, u16)| share_acknowledge::NodeEndpoint {
             node_id,
@@ -202,7 +204,7 @@ impl<'b> Leaders<'b> {
         self.endpoints().map(endpoint).collect()
     }
 
-    /// The brokers for an answer to Fetch.
+    /// Returns the `node_endpoints` field of a Fetch response.
     pub fn fetch_endpoints(&self) -> Vec<fetch::NodeEndpoint<'static>> {
         let endpoint = |(node_id, host, port): (i32, _, u16)| fetch::NodeEndpoint {
             node_id,

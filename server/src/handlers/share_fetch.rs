@@ -1,9 +1,12 @@
-//! ShareFetch and ShareAcknowledge (KIP-932): members take records of share partitions and say what became of them.
+//! Handlers for ShareFetch and ShareAcknowledge (KIP-932), with which share group members acquire and acknowledge
+//! records.
 //!
-//! A session says which partitions are meant ([`ShareSessions`]). The owning shards give what is there, one after
-//! another within the client's bounds; if that is nothing, they tell when there may be something. What a request
-//! acknowledges is on its way before it fetches, and is on stable storage when it is answered. The invariant: what a
-//! member has when its session ends, by its own last request or with its connection, is free again.
+//! The share session ([`ShareSessions`]) determines the partitions. Records are acquired from one shard after another,
+//! within the client's limits. If there are none, the handler waits for a shard to report that some may be available. A
+//! request's acknowledgements are sent before it acquires records, and are durable before it responds.
+//!
+//! Invariant: a member's acquired records are released when its session ends, whether by a final request or by a
+//! disconnect.
 //!
 //! [`ShareSessions`]: engine::sharing::session::ShareSessions
 
@@ -41,10 +44,10 @@ use crate::quota::Kind;
 use crate::security::access::{authorize, authorize_again};
 use crate::security::authorizer::{Operation, Resource};
 
-/// The greatest type of an acknowledgement (reject).
+/// The highest valid acknowledgement type (Reject).
 const LAST_KIND: i8 = 3;
 
-/// The asker's session, if it may ask.
+/// Authorizes the client, validates the group and member ids, and returns the share session key.
 fn open_session(
     broker: &Broker,
     call: &Call,
@@ -53,31 +56,31 @@ fn open_session(
 ) -> Result<SessionKey, ErrorCode> {
     let group = group.unwrap_or_default();
     super::share_groups::admit(broker, call, group)?;
-    // Kafka stumbles over a member without an id, and over one whose 16 bytes are in the standard alphabet: the latter is
-    // how some clients write them, who would ask again without end.
+    // Kafka fails on a missing member id, and on one in standard rather than URL-safe Base64. Accept the latter,
+    // because some clients send it and would retry forever.
     let is_id = |member: &&str| member.replace('+', "-").replace('/', "_").parse::<Uuid>().is_ok();
     let member = member.filter(is_id).ok_or(ErrorCode::UnknownServerError)?;
     Ok(SessionKey { group: group.to_owned(), member: member.to_owned() })
 }
 
-/// What the session holds that a ShareFetch names, before the request is unpacked: it begins with group and member.
+/// Returns the memory size of the session that a ShareFetch refers to. Decodes only the leading group and member ids.
 pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
     let mut decoder = Decoder::new(call.body());
     let (Ok(group), Ok(member)) = (decoder.string(true), decoder.string(true)) else { return 0 };
     broker.share_sessions.borrow().bytes_of(&SessionKey { group: group.to_string(), member: member.to_string() })
 }
 
-/// The partition, if it is there and the client may read it.
+/// Resolves a partition, checking that the client may read it and that this broker leads it.
 fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: Key) -> Result<PartitionId, ErrorCode> {
     let topic = image.topics.get(&key.0).ok_or(ErrorCode::UnknownTopicId)?;
     authorize(broker, call, Operation::Read, Resource::Topic(&topic.name))?;
     route::find_partition(broker, topic, key.1)
 }
 
-/// Serves a ShareFetch.
+/// Handles ShareFetch: applies the request's acknowledgements and acquires records for the member.
 ///
 /// # Errors
-/// What closes the connection.
+/// If the request is malformed or the node is shutting down.
 pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ShareFetchRequest<'_> = call.decode()?;
     let refuse = |error: ErrorCode| call.answer(&ShareFetchResponse { error_code: error.code(), ..Default::default() });
@@ -91,7 +94,8 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         Ok(Begun::Fetch(wanted)) => wanted,
         Ok(Begun::Final) => Vec::new(),
         Err(ErrorCode::ShareSessionLimitReached) => {
-            // The client asks again at once; its next place may be free long before its deadline.
+            // The client retries immediately, so delay the error. Keep the delay short, since a session slot may free
+            // up soon.
             let until = deadline.min(broker.io().now() + limits::WAIT_FOR_SESSION);
             call.client.unless_it_leaves(broker.io().sleep_until(until)).await;
             return refuse(ErrorCode::ShareSessionLimitReached);
@@ -103,12 +107,13 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let mut gathering = Gathering::new(broker, call, &request, &session, &wanted).await;
     gathering.gather(call, deadline).await?;
     let acknowledged = acknowledging.results().await?;
-    // It may have waited for long. What it was given goes back to the group with its locks.
+    // Permissions may have been revoked during the wait. The acquired records return to the group when their locks are
+    // released.
     if let Some(error) = revoked(broker, call, &image, &session, &wanted) {
         return refuse(error);
     }
     if call.client.has_left() {
-        // Its session may have ended before it was given this.
+        // The session may have been closed before these records were acquired.
         release(broker, &session, Some(connection_of(broker, call.client.number)), &wanted);
     }
     if request.share_session_epoch == FINAL_EPOCH {
@@ -125,7 +130,7 @@ pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
 }
 
-/// The error of who may not read any more what it could by the image `before`.
+/// Returns an authorization error if read access to the group or a topic was revoked since the metadata image `before`.
 fn revoked(
     broker: &Broker,
     call: &Call,
@@ -156,7 +161,7 @@ fn opening(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u6
     }
 }
 
-/// A partition's acknowledgements, as a request has them.
+/// The acknowledgements in a request, by partition.
 type Asked = Vec<(Key, Vec<Acknowledgement>)>;
 
 fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> Asked {
@@ -170,17 +175,17 @@ fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> Asked {
         .collect()
 }
 
-/// One partition's acknowledgements: what became of them.
+/// The result of one partition's acknowledgements.
 type Acknowledged = (Key, Result<(), ShareRefused>);
 
-/// Acknowledgements on their way.
+/// Acknowledgements that have been sent to their shards and await replies.
 struct Acknowledging {
     results: Vec<Acknowledged>,
     under_way: Vec<(Vec<usize>, Receiver<Reply>)>,
 }
 
 impl Acknowledging {
-    /// What became of them, when it is on stable storage.
+    /// Waits until the acknowledgements are durable and returns the result for each partition.
     async fn results(mut self) -> Result<Vec<Acknowledged>, HangUp> {
         for (places, reply) in self.under_way {
             let Some(Reply::ShareAcknowledge(results)) = reply.await else { return Err(HangUp::Stopping) };
@@ -192,7 +197,8 @@ impl Acknowledging {
     }
 }
 
-/// Sends a request's acknowledgements to the shards. Partitions without any have a result only beside others.
+/// Sends a request's acknowledgements to the shards. A partition without acknowledgements gets a result only if another
+/// partition has some.
 async fn start_acknowledging(broker: &Broker, call: &Call, session: &SessionKey, asked: &Asked) -> Acknowledging {
     let mut acknowledging = Acknowledging { results: Vec::new(), under_way: Vec::new() };
     if asked.iter().all(|(_, batches)| batches.is_empty()) {
@@ -230,7 +236,7 @@ async fn start_acknowledging(broker: &Broker, call: &Call, session: &SessionKey,
     acknowledging
 }
 
-/// What can be said against acknowledgements without their share partition.
+/// Validates the offset ranges, order and types of acknowledgement batches. Needs no share partition state.
 fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
     let mut last = -1;
     for Acknowledgement { span, kinds } in batches {
@@ -247,7 +253,7 @@ fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-/// One partition of a fetch.
+/// The state of one partition in a share fetch.
 struct Part {
     key: Key,
     id: Result<PartitionId, ErrorCode>,
@@ -269,19 +275,19 @@ impl Part {
         }
     }
 
-    /// Whether it is in an answer at all.
+    /// Returns true if the partition has a read result or an error to report.
     fn is_shown(&self) -> bool {
         self.id.is_err() || matches!(self.given, Some(ShareAcquired::Records { .. } | ShareAcquired::Refused(_)))
     }
 }
 
-/// A fetch under way.
+/// A ShareFetch request in progress.
 struct Gathering<'a> {
     broker: &'a Broker,
     session: &'a SessionKey,
     parts: Vec<Part>,
     groups: Vec<Group<PartitionId>>,
-    /// For each group, its shard's promise of news.
+    /// For each entry of `groups`, the outstanding wait for records on that shard.
     news: Vec<Option<Waiting>>,
     max_bytes: usize,
     min_bytes: usize,
@@ -289,7 +295,7 @@ struct Gathering<'a> {
     batch_size: i64,
     connection: u64,
     lock_ms: i32,
-    /// Memory for the records that were read.
+    /// Memory reserved for the acquired records.
     room: RecordsRoom,
 }
 
@@ -336,8 +342,8 @@ impl<'a> Gathering<'a> {
         }
     }
 
-    /// Takes what there is, or waits for it until the deadline, or until the client has left. What is being taken is taken: whoever
-    /// left it half way could not give it back.
+    /// Acquires records, waiting for them until `deadline` or until the client disconnects. An acquisition in progress
+    /// is never cancelled, because its records could then not be released.
     async fn gather(&mut self, call: &Call, deadline: Instant) -> Result<(), HangUp> {
         if self.groups.is_empty() {
             return Ok(());
@@ -369,9 +375,9 @@ impl<'a> Gathering<'a> {
         }
     }
 
-    /// Takes what is there now, of one shard after another.
+    /// Acquires the currently available records, from one shard after another.
     async fn take(&mut self, min_bytes: usize) -> Result<(), HangUp> {
-        // Without memory nothing is taken: who waits for it asks again.
+        // Acquire nothing without memory. The caller waits for memory and retries.
         let Some(mut bytes_left) = self.room.take(self.max_bytes) else { return Ok(()) };
         let mut records_left = self.max_records;
         for group in 0..self.groups.len() {
@@ -400,12 +406,12 @@ impl<'a> Gathering<'a> {
                 self.parts[place].given = Some(given);
             }
         }
-        // What was given out is the member's, and must reach it.
+        // Acquired records are locked to the member and must be delivered, even over budget.
         self.room.settle_in_any_case(self.bytes());
         Ok(())
     }
 
-    /// Whether the client wants to be answered with this.
+    /// Returns true if the fetch can complete without further waiting.
     fn is_enough(&self) -> bool {
         self.parts.iter().any(|part| match &part.given {
             Some(ShareAcquired::Records { acquired, .. }) => !acquired.is_empty() || self.min_bytes == 0,
@@ -414,7 +420,7 @@ impl<'a> Gathering<'a> {
         })
     }
 
-    /// Waits until a shard may have something, or for the deadline.
+    /// Waits until a shard may have records to acquire, or until `deadline`.
     async fn wait(&mut self, deadline: Instant) -> Result<(), HangUp> {
         let too_few = |place: &usize| match self.parts[*place].given {
             Some(ShareAcquired::TooFew(from, to)) => Some((from, to)),
@@ -489,7 +495,7 @@ fn code(result: &Result<(), ShareRefused>) -> i16 {
     result.err().map_or(0, |ShareRefused(error, _)| error.code())
 }
 
-/// The parts of an answer by topic, topics in the order in which they came first.
+/// Groups the partitions of a response by topic, in order of first appearance.
 struct ByTopic<T> {
     topics: Vec<(Uuid, Vec<T>)>,
     places: BTreeMap<Uuid, usize>,
@@ -509,10 +515,10 @@ impl<T> ByTopic<T> {
     }
 }
 
-/// Results of acknowledgements that have not been told yet, in the request's order.
+/// Acknowledgement results not yet added to the response, in request order.
 struct Results<'r> {
     all: Vec<Option<&'r Acknowledged>>,
-    /// The places of each partition's, the first one last.
+    /// Each partition's indexes into `all`, reversed so that `pop` yields the earliest.
     places: BTreeMap<Key, Vec<usize>>,
 }
 
@@ -525,7 +531,7 @@ impl<'r> Results<'r> {
         Results { all: results.iter().map(Some).collect(), places }
     }
 
-    /// The first of the partition's that is left.
+    /// Removes and returns the earliest remaining result for partition `key`.
     fn take(&mut self, key: Key) -> Option<&'r Result<(), ShareRefused>> {
         let place = self.places.get_mut(&key)?.pop()?;
         self.all[place].take().map(|(_, result)| result)
@@ -564,10 +570,10 @@ fn has_moved(error: ErrorCode) -> bool {
     matches!(error, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch)
 }
 
-/// Serves a ShareAcknowledge.
+/// Handles ShareAcknowledge: applies acknowledgements without fetching.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ShareAcknowledgeRequest<'_> = call.decode()?;
     let epoch = request.share_session_epoch;
@@ -618,12 +624,12 @@ pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
     call.answer(&ShareAcknowledgeResponse { responses, node_endpoints, ..Default::default() })
 }
 
-/// The number in the broker of this core's connection.
+/// Converts a per-core connection id to one that is unique across the broker.
 fn connection_of(broker: &Broker, number: u64) -> u64 {
     number * broker.core.shards() as u64 + broker.io().core() as u64
 }
 
-/// Ends a session: what its member has is free again.
+/// Closes a share session and releases the records that its member has acquired.
 fn close(broker: &Broker, session: &SessionKey) {
     let ended = broker.share_sessions.borrow_mut().close(session);
     if let Some(partitions) = ended {
@@ -631,7 +637,7 @@ fn close(broker: &Broker, session: &SessionKey) {
     }
 }
 
-/// A connection is gone, and its sessions with it.
+/// Closes the share sessions of a closed connection and releases their records.
 pub fn disconnected(broker: &Broker, connection: u64) {
     let ended = broker.share_sessions.borrow_mut().disconnected(connection);
     for (session, connection, partitions) in ended {
@@ -639,7 +645,8 @@ pub fn disconnected(broker: &Broker, connection: u64) {
     }
 }
 
-/// Nobody waits for it: what others want of these partitions they get when it is on stable storage.
+/// Asks the shards to release a member's records, without waiting for the result. Other members can acquire them once
+/// the release is durable.
 fn release(broker: &Broker, session: &SessionKey, connection: Option<u64>, partitions: &[Key]) {
     let shards = broker.core.shards();
     let mut of_shards: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();
@@ -664,7 +671,7 @@ mod tests {
             vec![],
             vec![batch(0, 4, &[1])],
             vec![batch(0, 2, &[0, 1, 2]), batch(3, 3, &[3])],
-            // The last offset of one may be the first of the next.
+            // A batch may start at the previous batch's last offset.
             vec![batch(0, 2, &[1]), batch(2, 4, &[1])],
         ] {
             assert_eq!(check(&right), Ok(()), "{right:?}");

@@ -1,8 +1,7 @@
-//! Share groups (KIP-932): ShareGroupHeartbeat and ShareGroupDescribe; and what of their deletion the share
-//! coordinators see.
+//! Handlers for share group membership (KIP-932): ShareGroupHeartbeat and ShareGroupDescribe.
 //!
-//! There are share groups from `share.version` 1 on. A member's heartbeat may find partitions that the share
-//! coordinators do not know: they are told after the answer, and the member gets the partitions with a later one.
+//! Share groups require `share.version` 1 or higher. A heartbeat may discover partitions that have no share state yet.
+//! They are initialized in the background and assigned by a later heartbeat.
 
 use std::rc::Rc;
 
@@ -24,7 +23,7 @@ use crate::limits;
 use crate::security::access::{allows, authorize, authorized_operations};
 use crate::security::authorizer::{Operation, Resource};
 
-/// Whether the client may be a member of that share group.
+/// Checks that share groups are enabled, that the client may read `group`, and that the group id is not too long.
 pub(super) fn admit(broker: &Broker, call: &Call, group: &str) -> Result<(), ErrorCode> {
     if !node::share_groups::are_enabled(&broker.core) {
         return Err(ErrorCode::UnsupportedVersion);
@@ -36,10 +35,10 @@ pub(super) fn admit(broker: &Broker, call: &Call, group: &str) -> Result<(), Err
     Ok(())
 }
 
-/// A member lives, joins or leaves.
+/// Handles ShareGroupHeartbeat, with which a member joins, stays in or leaves a share group.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request = call.decode::<ShareGroupHeartbeatRequest<'_>>()?.into_static();
     let refuse =
@@ -52,7 +51,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
     if let Some(error) = request.subscribed_topic_names.iter().flatten().map(may_see).find_map(Result::err) {
         return refuse(error);
     }
-    // Whoever joins will need it.
+    // Any member will need the share state topic, so create it now.
     if let Err(error) = node::coordinators::make_topic(&broker.core, Kind::Share).await? {
         return refuse(error);
     }
@@ -63,21 +62,22 @@ pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
                 let of_task = broker.clone();
                 broker.io().spawn(Class::Foreground, async move {
                     if node::share_groups::initialize(&of_task.core, &group, &initialization).await.is_err() {
-                        tracing::debug!(group, "share partitions are begun after the next start");
+                        tracing::debug!(group, "shutdown interrupted the initialization of share partitions; it is retried after \
+                             the restart");
                     }
                 });
             }
             call.answer(&response)
         }
-        Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to a share group heartbeat: {other:?}"),
         Err(error) => refuse(error),
     }
 }
 
-/// Describes groups.
+/// Handles ShareGroupDescribe: returns the state and members of each share group.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ShareGroupDescribeRequest<'_> = call.decode()?;
     let unknown =
@@ -111,7 +111,8 @@ pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
     call.answer(&ShareGroupDescribeResponse { groups, ..Default::default() })
 }
 
-/// A group whose members have topics that the client may not see is not shown.
+/// Replaces a group's description with TOPIC_AUTHORIZATION_FAILED if its assignments include a topic that the client
+/// may not describe.
 fn hide_topics(broker: &Broker, call: &Call, group: &mut DescribedGroup<'static>) {
     let may_see = |name: &str| allows(broker, call, Operation::Describe, Resource::Topic(name));
     let mut topics = group.members.iter().flat_map(|member| &member.assignment.topic_partitions);

@@ -1,8 +1,9 @@
-//! Offsets of share groups (KIP-932): DescribeShareGroupOffsets, AlterShareGroupOffsets, DeleteShareGroupOffsets.
+//! Handlers for share group offsets (KIP-932): DescribeShareGroupOffsets, AlterShareGroupOffsets and
+//! DeleteShareGroupOffsets.
 //!
-//! The group's coordinator keeps account of which partitions there are offsets of, the share coordinators have the
-//! offsets. A change is told to the first, then to the second, then to the first again; what is left half done between is
-//! done again by whoever asks next.
+//! The group coordinator tracks which partitions have offsets, and the share coordinators store the offsets. A change
+//! is begun at the group coordinator, applied at the share coordinators, and completed at the group coordinator. An
+//! interrupted change is redone by the next request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,7 +37,7 @@ use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource, sentence};
 use crate::security::changes;
 
-/// Kafka's sentences for errors of whole requests.
+/// Returns Kafka's default message for an error code.
 fn why(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::UnsupportedVersion => "The version of API is not supported.",
@@ -51,15 +52,15 @@ fn why(error: ErrorCode) -> &'static str {
     }
 }
 
-/// Describes the start offsets of groups.
+/// Handles DescribeShareGroupOffsets: returns the start offsets of each group's share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeShareGroupOffsetsRequest<'_> = call.decode()?;
     let _turn = turn_to_tell(broker).await;
     let pace = Pace::new(broker.io());
-    // All offsets of a group that is named many times are looked up once, and shared.
+    // Repeated requests for all offsets of the same group share one lookup.
     let mut known: BTreeMap<&str, usize> = BTreeMap::new();
     let mut groups: Vec<DescribeShareGroupOffsetsResponseGroup<'_>> = Vec::with_capacity(request.groups.len());
     for asked in &request.groups {
@@ -124,7 +125,7 @@ async fn describe_group(
                         }
                     }
                 }
-                Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+                Ok(other) => unreachable!("unexpected coordinator reply to Partitions: {other:?}"),
                 Err(error) => return Ok(refuse(error, Some(why(error).into()))),
             }
         }
@@ -185,11 +186,13 @@ async fn read_offsets(
     Ok(wanted.into_iter().map(topic).collect())
 }
 
-/// Gives a group without members other start offsets. (Kafka 4.1.0 loses the topics that there are on their way to its
-/// coordinator, and changes nothing; here is what its coordinator answers.)
+/// Handles AlterShareGroupOffsets: sets the start offsets of an empty share group.
+///
+/// Kafka 4.1.0 drops the existing topics before they reach its coordinator, and so changes nothing. This handler
+/// responds as Kafka's coordinator would.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request = call.decode::<AlterShareGroupOffsetsRequest<'_>>()?.into_static();
     let refuse = |error: ErrorCode, why: &str| {
@@ -227,7 +230,7 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                 responses.extend(altered.into_iter().map(|topic| with_outcomes(topic, &outcomes)));
             }
             Ok(ShareGroupReply::AlterOffsets(Err(Failure(error, why)))) => return refuse(error, &why),
-            Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+            Ok(other) => unreachable!("unexpected coordinator reply to AlterOffsets: {other:?}"),
             Err(error) => return refuse(error, why(error)),
         }
     }
@@ -274,10 +277,10 @@ fn with_outcomes(
     topic
 }
 
-/// Deletes the offsets of topics of a group without members.
+/// Handles DeleteShareGroupOffsets: deletes an empty share group's offsets for the given topics.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DeleteShareGroupOffsetsRequest<'_> = call.decode()?;
     let refuse = |error: ErrorCode, why: &str| {
@@ -314,7 +317,7 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     let (without, deleted) = match node::share_groups::ask(&broker.core, &group, asked).await? {
         Ok(ShareGroupReply::BeginDeleteOffsets(Ok(begun))) => begun,
         Ok(ShareGroupReply::BeginDeleteOffsets(Err(Failure(error, why)))) => return refuse(error, &why),
-        Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to BeginDeleteOffsets: {other:?}"),
         Err(error) => return refuse(error, why(error)),
     };
     let outcomes = node::share_groups::forget(&broker.core, &group, &deleted).await?;

@@ -1,8 +1,8 @@
-//! The state of share partitions (KIP-932): InitializeShareGroupState, ReadShareGroupState, WriteShareGroupState,
-//! DeleteShareGroupState, ReadShareGroupStateSummary; and asking the share coordinators for other handlers.
+//! Handlers for the share coordinator APIs (KIP-932): InitializeShareGroupState, ReadShareGroupState,
+//! WriteShareGroupState, DeleteShareGroupState and ReadShareGroupStateSummary.
 //!
-//! Between brokers these are the APIs of the share coordinators. Here a share partition's leader asks them without,
-//! so that only tools use the APIs; these must be allowed to act for the cluster.
+//! Kafka uses these APIs between brokers. Corelog's partition leaders reach the share coordinators internally, so only
+//! tools call them. They require the ClusterAction permission.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::call::{Answer, Call, HangUp};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, sentence};
 
-/// Topics of a request with their partitions.
+/// The topics of a request, each with its partitions and their arguments.
 type Asked<T> = Vec<(Uuid, Vec<(i32, T)>)>;
-/// The same with an answer for each partition.
+/// The topics of a request, each with its partitions and their coordinator replies.
 type Answered = Vec<(Uuid, Vec<(i32, Result<ShareReply, (ErrorCode, String)>)>)>;
 
-/// Asks about each partition of a client's request, if the client may.
+/// Authorizes the client, then sends `action` to the share coordinator of each requested partition.
 async fn ask_for<T>(
     broker: &Broker,
     call: &Call,
@@ -34,7 +34,7 @@ async fn ask_for<T>(
     asked: &Asked<T>,
     action: impl Fn(&T) -> ShareAction,
 ) -> Result<Answered, HangUp> {
-    // Kafka answers nothing at all to a request that names nothing.
+    // Kafka returns an empty response if the group id or a partition list is empty.
     if group.is_empty() || asked.iter().any(|(_, partitions)| partitions.is_empty()) {
         return Ok(Vec::new());
     }
@@ -68,20 +68,20 @@ async fn ask_for<T>(
     Ok(asked.iter().map(of_topic).collect())
 }
 
-/// Code and sentence of what was done.
+/// Converts a coordinator reply to an error code and message.
 fn told(answer: Result<ShareReply, (ErrorCode, String)>) -> (i16, Option<Str<'static>>) {
     match answer {
         Ok(ShareReply::Done(Ok(()))) => (0, None),
         Ok(ShareReply::Done(Err(ShareRefusal(error, why)))) => (error.code(), Some(why.into())),
-        Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+        Ok(other) => unreachable!("the share coordinator's reply does not match the request type: {other:?}"),
         Err((error, why)) => (error.code(), Some(why.into())),
     }
 }
 
-/// Begins states.
+/// Handles InitializeShareGroupState: sets the state epoch and start offset of share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn initialize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     use initialize_api::{InitializeShareGroupStateResponse, InitializeStateResult, PartitionResult};
     let request: initialize_api::InitializeShareGroupStateRequest<'_> = call.decode()?;
@@ -112,10 +112,10 @@ pub async fn initialize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Hang
     call.answer(&InitializeShareGroupStateResponse { results: results.collect() })
 }
 
-/// Reads states for their leaders.
+/// Handles ReadShareGroupState: returns the full state of share partitions, as their leader needs it.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn read(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     use read_api::{PartitionResult, ReadShareGroupStateResponse, ReadStateResult};
     let request: read_api::ReadShareGroupStateRequest<'_> = call.decode()?;
@@ -153,10 +153,10 @@ pub async fn read(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&ReadShareGroupStateResponse { results: results.collect() })
 }
 
-/// Changes states.
+/// Handles WriteShareGroupState: updates the start offset and state batches of share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn write(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     use write_api::{PartitionResult, WriteShareGroupStateResponse, WriteStateResult};
     let request: write_api::WriteShareGroupStateRequest<'_> = call.decode()?;
@@ -183,10 +183,10 @@ pub async fn write(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&WriteShareGroupStateResponse { results: results.collect() })
 }
 
-/// Forgets states.
+/// Handles DeleteShareGroupState: deletes the state of share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     use delete_api::{DeleteShareGroupStateResponse, DeleteStateResult, PartitionResult};
     let request: delete_api::DeleteShareGroupStateRequest<'_> = call.decode()?;
@@ -208,10 +208,10 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     call.answer(&DeleteShareGroupStateResponse { results: results.collect() })
 }
 
-/// Reads starts and epochs.
+/// Handles ReadShareGroupStateSummary: returns the start offset and epochs of share partitions.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn summarize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     use summary_api::{PartitionResult, ReadShareGroupStateSummaryResponse, ReadStateSummaryResult};
     let request: summary_api::ReadShareGroupStateSummaryRequest<'_> = call.decode()?;

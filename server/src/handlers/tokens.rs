@@ -1,4 +1,4 @@
-//! Delegation tokens (KIP-48, KIP-373): passwords for a while, by which others act as their owner.
+//! Handlers for delegation tokens (KIP-48, KIP-373): temporary credentials whose holder acts as the token's owner.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine::controller::ControllerRequest;
@@ -29,14 +29,16 @@ use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
 
-/// The most renewers of a token.
+/// Maximum number of renewers per token.
 const MOST_RENEWERS: usize = 100;
-/// The most that their names and the owner's have together, in bytes: each renewal writes them again.
+/// Maximum combined length of a token's owner and renewer names, in bytes. Every renewal writes them to the metadata
+/// again.
 const NAMES_BYTES: usize = 4 << 10;
-/// What it costs to show a token (see [`Pace`]).
+/// The [`Pace`] cost of describing one token.
 const TOKEN_COST: usize = 10;
 
-/// Tokens are for who has shown to be somebody by something else.
+/// Returns the key that signs tokens. Fails if tokens are disabled, or if the client is anonymous or itself
+/// authenticated with a token.
 fn key<'b>(broker: &'b Broker, call: &Call) -> Result<&'b TokenKey, ErrorCode> {
     if call.client.user() == ANONYMOUS || call.client.is_by_token() {
         return Err(ErrorCode::DelegationTokenRequestNotAllowed);
@@ -44,16 +46,16 @@ fn key<'b>(broker: &'b Broker, call: &Call) -> Result<&'b TokenKey, ErrorCode> {
     broker.config.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
-/// A principal's type and name.
+/// Splits a principal such as `User:alice` into its type and name.
 fn parts(principal: &str) -> (Str<'_>, Str<'_>) {
     let (kind, name) = principal.split_once(':').unwrap_or_default();
     (Str::Borrowed(kind), Str::Borrowed(name))
 }
 
-/// Makes a token.
+/// Handles CreateDelegationToken: issues a token for the client, or for another owner if authorized.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: CreateDelegationTokenRequest<'_> = call.decode()?;
     let requester = call.client.subject().principal;
@@ -124,7 +126,7 @@ pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     })
 }
 
-/// It takes a millisecond or two, and so has a turn of its own.
+/// Derives a token's SCRAM credential. Yields first, because the derivation takes 1 to 2 ms.
 async fn credential(broker: &Broker, mechanism: ScramMechanism, hmac: &[u8]) -> ScramCredential {
     broker.io().yield_now().await;
     let SaltedPassword { iterations, salt, salted_password } =
@@ -132,10 +134,10 @@ async fn credential(broker: &Broker, mechanism: ScramMechanism, hmac: &[u8]) -> 
     ScramCredential::new(mechanism, &salt, &salted_password, iterations)
 }
 
-/// Lets a token live longer.
+/// Handles RenewDelegationToken: extends a token's expiry time, up to its maximum lifetime.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn renew(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: RenewDelegationTokenRequest<'_> = call.decode()?;
     let period_ms = |key: &TokenKey| {
@@ -145,10 +147,10 @@ pub async fn renew(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
-/// Ends a token, now or later.
+/// Handles ExpireDelegationToken: expires a token now or after the given period.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn expire(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: ExpireDelegationTokenRequest<'_> = call.decode()?;
     let (error_code, expiry_timestamp_ms) =
@@ -156,7 +158,8 @@ pub async fn expire(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
-/// Has the token of that HMAC end so many milliseconds from now. Gives the error's code, and the end.
+/// Sets the token identified by `hmac` to expire `period_ms` from now. Returns the error code and the new expiry time
+/// (-1 on error).
 async fn end(
     broker: &Broker,
     call: &Call,
@@ -182,10 +185,10 @@ async fn end(
     }
 }
 
-/// Shows tokens, with their HMACs.
+/// Handles DescribeDelegationToken: lists the unexpired tokens that the client may see, including their HMACs.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed.
 pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeDelegationTokenRequest<'_> = call.decode()?;
     let key = match key(broker, call) {

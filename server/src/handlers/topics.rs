@@ -1,7 +1,7 @@
-//! CreateTopics, DeleteTopics and CreatePartitions.
+//! Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 //!
-//! What is allowed is for the controller to decide; here its words are put into messages and back. An answer
-//! leaves when the change is on stable storage and in force on every core.
+//! The handlers apply ACLs and quotas; the controller validates the changes. A response is sent once the change is
+//! durable and applied on every core.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,13 +29,13 @@ use crate::security::access::{allows, authorize, is_held_by_acls};
 use crate::security::authorizer::{Operation, Resource, sentence};
 use crate::security::changes;
 
-/// So many are made without waiting for a turn.
+/// A CreateTopics request with more topics than this needs a response permit.
 const FEW_TOPICS: usize = 10;
 
-/// Makes topics.
+/// Handles CreateTopics: submits the authorized topics to the controller.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: CreateTopicsRequest<'_> = call.decode()?;
     let quota = Mutations { call, strict: call.version >= 6 };
@@ -60,7 +60,7 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             Err(why) => refused.push(CreatedTopic { name: topic.name, result: Err(why) }),
         }
     }
-    // Each topic is answered with all of its configs.
+    // The response lists every config of every topic, so it can be large.
     let _turn = if topics.len() > FEW_TOPICS { Some(turn_to_tell(broker).await) } else { None };
     let asked = ControllerRequest::CreateTopics { topics, validate_only: request.validate_only };
     let Some(ControllerReply::CreateTopics(mut created)) = changes::ask(broker, call, asked).await else {
@@ -100,21 +100,25 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     call.answer(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
 }
 
-/// Whether the controller may make a topic of that name: what it will refuse is not counted, not even for a moment.
+/// Returns true if `name` is valid and unused. Topics that the controller is certain to reject are never charged to the
+/// quota, not even briefly.
 fn may_be_made(broker: &Broker, name: &str) -> bool {
     broker.image().topic(name).is_none() && check_name(name).is_ok()
 }
 
-/// The account of partitions that a request makes or removes, or would if it were not a dry run (KIP-599). Older clients
-/// do not know the error of who is over it: they are only told to be silent, when it is known what was done.
+/// Charges the partitions that a request creates or deletes to the controller mutation quota (KIP-599), even for
+/// `validate_only`.
+///
+/// With `strict`, a client over its quota gets THROTTLING_QUOTA_EXCEEDED. Older clients do not know that error and are
+/// only throttled afterwards.
 pub(super) struct Mutations<'c> {
     pub(super) call: &'c Call,
     pub(super) strict: bool,
 }
 
 impl Mutations<'_> {
-    /// Counts partitions, if there is time for them. Who knows the error is refused for what was counted before, and
-    /// told to be silent only then.
+    /// Checks the request timeout and charges `partitions`. In strict mode, rejects and throttles the client if earlier
+    /// charges have used up its quota.
     fn take(&self, timeout_ms: i32, partitions: usize) -> Result<(), Refusal> {
         in_time(timeout_ms).map_err(Refusal::plain)?;
         if self.count(partitions) {
@@ -124,12 +128,12 @@ impl Mutations<'_> {
         Err(Refusal::plain(ErrorCode::ThrottlingQuotaExceeded))
     }
 
-    /// Counts partitions; false if the client is over its quota, and knows that error.
+    /// Charges `partitions`. Returns false if the mode is strict and the client is already over its quota.
     pub(super) fn count(&self, partitions: usize) -> bool {
         partitions == 0 || self.call.quotas.mutate(&self.call.client, self.call.client_id(), partitions, self.strict)
     }
 
-    /// Takes back what was counted for nothing.
+    /// Refunds the charges for changes that failed. In non-strict mode, also applies the resulting throttle time.
     pub(super) fn settle(&self, partitions: impl Iterator<Item = usize>) {
         let (client, client_id) = (&self.call.client, self.call.client_id());
         let partitions: usize = partitions.sum();
@@ -175,10 +179,10 @@ fn message(refused: &Refusal) -> Option<Str<'_>> {
     refused.message.as_deref().map(Str::Borrowed)
 }
 
-/// Removes topics, by name or from version 6 on also by id.
+/// Handles DeleteTopics: deletes topics by name or, from version 6, by id.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DeleteTopicsRequest<'_> = call.decode()?;
     let by_name =
@@ -222,8 +226,8 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
     call.answer(&DeleteTopicsResponse { responses: responses.collect(), ..Default::default() })
 }
 
-/// How many partitions would go with the topic; or the answer to who may not delete it, which names it as far
-/// as it knew it.
+/// Authorizes deleting `topic` and returns its partition count. A denial reveals the topic's name or id only if the
+/// client supplied it or may describe the topic.
 fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, DeletedTopic> {
     let image = broker.image();
     let found = match &topic.name {
@@ -231,7 +235,7 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
         None => image.topics.get(&topic.id),
     };
     let name = topic.name.as_deref().or(found.map(|found| found.name.as_str()));
-    // The controller may know an id that this node has not heard of yet, and it asks no ACLs.
+    // Do not forward an unknown id: the controller may know it, and does not check ACLs.
     if name.is_none() && !topic.id.is_zero() && is_held_by_acls(broker, call) {
         return Err(DeletedTopic { name: None, id: topic.id, result: Err(Refusal::plain(ErrorCode::UnknownTopicId)) });
     }
@@ -245,10 +249,10 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
     Ok(found.map_or(0, |found| found.partitions.len()))
 }
 
-/// Gives topics more partitions.
+/// Handles CreatePartitions: increases the partition count of topics.
 ///
 /// # Errors
-/// If the request cannot be read.
+/// If the request is malformed or the node is shutting down.
 pub async fn create_partitions(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: CreatePartitionsRequest<'_> = call.decode()?;
     let quota = Mutations { call, strict: call.version >= 3 };

@@ -1,7 +1,7 @@
-//! Transactions: AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, TxnOffsetCommit, and what operators ask.
+//! Handlers for transactions: AddPartitionsToTxn, AddOffsetsToTxn, EndTxn, TxnOffsetCommit and the related admin APIs.
 //!
-//! What names a topic that is not there is answered here; the rest is the coordinator's to decide, or the
-//! partitions'. What versions differ in is put right here.
+//! This module rejects unknown topics and smooths over the differences between API versions. The coordinator or the
+//! partitions decide the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -51,27 +51,27 @@ use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
-/// From this AddPartitionsToTxn version on brokers ask, for several transactions.
+/// First AddPartitionsToTxn version that is sent by brokers and carries several transactions.
 const ADD_BATCHED: i16 = 4;
-/// From these versions on PRODUCER_FENCED is told apart from INVALID_PRODUCER_EPOCH.
+/// First AddPartitionsToTxn and AddOffsetsToTxn version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
 const ADD_FENCED: i16 = 2;
 const END_FENCED: i16 = 2;
-/// From this EndTxn version on each transaction has an epoch of its own.
+/// First EndTxn version in which every transaction bumps the producer epoch.
 const END_BUMPS_EPOCH: i16 = 5;
-/// From this AddPartitionsToTxn version on too.
+/// First AddPartitionsToTxn version in which every transaction bumps the producer epoch.
 const ADD_BUMPS_EPOCH: i16 = 5;
-/// From this TxnOffsetCommit version on the broker adds the group to the transaction.
+/// First TxnOffsetCommit version in which the broker adds the group to the transaction implicitly.
 const COMMIT_ADDS: i16 = 5;
-/// From this TxnOffsetCommit version on TRANSACTION_ABORTABLE is understood.
+/// First TxnOffsetCommit version whose clients understand TRANSACTION_ABORTABLE.
 const COMMIT_ABORTABLE: i16 = 4;
-/// The epoch from which on a producer may need another id.
+/// The producer epoch at which epochs run out, so that the producer may need a new id.
 const LAST_EPOCH: i16 = coordinator::transaction::state::LAST_EPOCH;
 
 fn exists(image: &MetadataImage, topic: &str, partition: i32) -> bool {
     image.topic(topic).is_some_and(|topic| route::partition_state(topic, partition).is_some())
 }
 
-/// Whether the partition is there, for a client that may do the operation to its topic.
+/// Checks that the client may perform `operation` on the topic and that the partition exists.
 fn look_up(
     broker: &Broker,
     call: &Call,
@@ -83,12 +83,12 @@ fn look_up(
     if exists(image, topic, partition) { Ok(()) } else { Err(ErrorCode::UnknownTopicOrPartition) }
 }
 
-/// Whether the client may write with the transactional id.
+/// Checks that the client has Write permission on the transactional id.
 fn may_write(broker: &Broker, call: &Call, id: &str) -> Result<(), ErrorCode> {
     authorize(broker, call, Operation::Write, Resource::TransactionalId(id))
 }
 
-/// What older clients are told of a fenced producer.
+/// Maps PRODUCER_FENCED to INVALID_PRODUCER_EPOCH for clients too old to know it.
 fn fenced_as(error: ErrorCode, told_apart: bool) -> ErrorCode {
     match error {
         ErrorCode::ProducerFenced if !told_apart => ErrorCode::InvalidProducerEpoch,
@@ -96,10 +96,10 @@ fn fenced_as(error: ErrorCode, told_apart: bool) -> ErrorCode {
     }
 }
 
-/// Adds partitions to transactions, or looks whether they are in them.
+/// Handles AddPartitionsToTxn: adds partitions to transactions, or only verifies that they were added.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn add_partitions(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AddPartitionsToTxnRequest<'_> = call.decode()?;
     if call.version < ADD_BATCHED {
@@ -142,11 +142,12 @@ struct Add<'a> {
     producer: Producer,
     verify_only: bool,
     bumps_epoch: bool,
-    /// Whether a client asks, not another broker.
+    /// True if the request comes from a producer rather than from another broker.
     from_client: bool,
 }
 
-/// All partitions are added, or none: if one is not there, the others are not attempted.
+/// Adds partitions to one transaction, all or none. If any is unknown or unauthorized, the others get
+/// OPERATION_NOT_ATTEMPTED.
 async fn add_to_one<'t>(
     broker: &Broker,
     call: &Call,
@@ -157,7 +158,7 @@ async fn add_to_one<'t>(
     let image = broker.image();
     let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(move |index| (&*topic.name, *index)));
     let refuse = |topic: &str, index| match () {
-        // Groups join a transaction by AddOffsetsToTxn.
+        // The offsets topic can only be added through AddOffsetsToTxn.
         () if add.from_client && is_internal(topic) => Some(ErrorCode::TopicAuthorizationFailed),
         () if add.from_client => look_up(broker, call, Operation::Write, &image, (topic, index)).err(),
         () if !exists(&image, topic, index) => Some(ErrorCode::UnknownTopicOrPartition),
@@ -194,7 +195,7 @@ async fn add_to_one<'t>(
                     results.iter().map(|(topic, index, error)| ((topic.as_str(), *index), *error)).collect();
                 single = pace.map(named(), |named| found.get(&named).copied()).await;
             }
-            Ok(other) => unreachable!("not the answer to this question: {other:?}"),
+            Ok(other) => unreachable!("unexpected coordinator reply to AddPartitions: {other:?}"),
             Err(error) => whole = fenced_as(error, told_apart),
         }
     }
@@ -211,10 +212,10 @@ async fn add_to_one<'t>(
     Ok(topics.iter().map(topic_result).collect())
 }
 
-/// Adds a group's offsets to a transaction.
+/// Handles AddOffsetsToTxn: adds the group's partition of the offsets topic to a transaction.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn add_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: AddOffsetsToTxnRequest<'_> = call.decode()?;
     let allowed = may_write(broker, call, &request.transactional_id)
@@ -249,10 +250,10 @@ async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) ->
     Ok(verification::ask(broker, &request.transactional_id, add).await?.err().unwrap_or(ErrorCode::None))
 }
 
-/// Ends a transaction.
+/// Handles EndTxn: commits or aborts a transaction.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn end(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: EndTxnRequest<'_> = call.decode()?;
     let ended = match may_write(broker, call, &request.transactional_id) {
@@ -293,15 +294,15 @@ async fn end_one(
     };
     Ok(match verification::ask(broker, &request.transactional_id, end).await? {
         Ok(TransactionReply::Producer(producer)) => Ok(producer),
-        Ok(other) => unreachable!("not the answer to this question: {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to EndTxn: {other:?}"),
         Err(error) => Err(error),
     })
 }
 
-/// Commits offsets within a transaction.
+/// Handles TxnOffsetCommit: commits a group's offsets as part of a transaction.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: TxnOffsetCommitRequest<'_> = call.decode()?;
     let image = broker.image();
@@ -310,7 +311,7 @@ pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
         .and_then(|()| authorize(broker, call, Operation::Read, Resource::Group(&request.group_id)));
     let pace = Pace::new(broker.io());
     let mut topics = Vec::new();
-    // Once: what the client may read can change while the coordinator decides.
+    // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let mut found = Vec::new();
     for topic in &request.topics {
         let known = |asked: &TxnOffsetCommitRequestPartition<'_>| {
@@ -333,7 +334,7 @@ pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     let mut results = committed.as_ref().ok().into_iter().flat_map(|response| {
         response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code)
     });
-    // The first clients take the other one for the end (KAFKA-7296).
+    // Old clients treat COORDINATOR_LOAD_IN_PROGRESS as fatal (KAFKA-7296).
     let told = |error: ErrorCode| match error {
         ErrorCode::CoordinatorLoadInProgress if call.version < 2 => ErrorCode::CoordinatorNotAvailable,
         error => error,
@@ -344,7 +345,7 @@ pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     for topic in &request.topics {
         let answered = |asked: &TxnOffsetCommitRequestPartition<'_>| TxnOffsetCommitResponsePartition {
             partition_index: asked.partition_index,
-            error_code: match allowed.and(found.next().expect("each partition was looked for")) {
+            error_code: match allowed.and(found.next().expect("every requested partition has a lookup result")) {
                 Ok(()) => results.next().unwrap_or(refused),
                 Err(error) => error.code(),
             },
@@ -355,7 +356,8 @@ pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
     call.answer(&TxnOffsetCommitResponse { topics, ..Default::default() })
 }
 
-/// The group must be in the transaction; then its coordinator decides.
+/// Verifies that the group's offsets partition is part of the transaction, then passes the commit to the group
+/// coordinator.
 async fn commit_in_transaction(
     broker: &Broker,
     version: i16,
@@ -375,7 +377,7 @@ async fn commit_in_transaction(
     let verified = verification::verify(broker, &request.transactional_id, operation, &[wanted]).await?;
     let guard = match verified[0] {
         Ok(guard) => guard,
-        // Clients look for the coordinator again after this one.
+        // Return errors that make the client look up the coordinator again.
         Err(ErrorCode::NotEnoughReplicas) => return Ok(Err(ErrorCode::CoordinatorNotAvailable)),
         Err(ErrorCode::NotLeaderOrFollower) => return Ok(Err(ErrorCode::NotCoordinator)),
         Err(error) => return Ok(Err(error)),
@@ -386,15 +388,15 @@ async fn commit_in_transaction(
     Ok(match reply {
         Some(Reply::Coordinate(coordinator::Reply::Group(GroupReply::CommitInTransaction(response)))) => Ok(response),
         Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
-        Some(other) => unreachable!("not the answer to this question: {other:?}"),
+        Some(other) => unreachable!("unexpected shard reply to TxnOffsetCommit: {other:?}"),
         None => return Err(HangUp::Stopping),
     })
 }
 
-/// Writes markers for an operator who ends a transaction that hangs.
+/// Handles WriteTxnMarkers, which operators use to end a hanging transaction.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: WriteTxnMarkersRequest<'_> = call.decode()?;
     let image = broker.image();
@@ -455,16 +457,16 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     call.answer(&WriteTxnMarkersResponse { markers: markers.collect() })
 }
 
-/// Tells which producers partitions remember.
+/// Handles DescribeProducers: returns the active producers of each partition.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe_producers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeProducersRequest<'_> = call.decode()?;
     let image = broker.image();
     let _turn = turn_to_tell(broker).await;
     let pace = Pace::new(broker.io());
-    // A partition that is named many times is asked once.
+    // Query each distinct partition only once.
     let (mut fan, mut asked, mut named) = (Fan::new(broker), BTreeMap::new(), Vec::new());
     for topic in &request.topics {
         for index in &topic.partition_indexes {
@@ -515,10 +517,10 @@ fn producer_state(active: ActiveProducer) -> ProducerState {
     }
 }
 
-/// Tells the state of transactional ids.
+/// Handles DescribeTransactions: returns the state of each transactional id.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: DescribeTransactionsRequest<'_> = call.decode()?;
     let _turn = turn_to_tell(broker).await;
@@ -568,15 +570,15 @@ async fn describe_one<'i>(broker: &Broker, id: &Str<'i>) -> Result<TransactionSt
                 .map(|(topic, indexes)| TopicData { topic: topic.into(), partitions: indexes.into_iter().collect() })
                 .collect(),
         },
-        Ok(other) => unreachable!("not the answer to this question: {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to DescribeTransactions: {other:?}"),
         Err(error) => TransactionState { error_code: error.code(), transactional_id: id.clone(), ..Default::default() },
     })
 }
 
-/// Lists transactional ids.
+/// Handles ListTransactions: lists the transactional ids coordinated by this broker that match the filters.
 ///
 /// # Errors
-/// If the request cannot be read, or the node stops.
+/// If the request is malformed or the node is shutting down.
 pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     let request: ListTransactionsRequest<'_> = call.decode()?;
     let (mut states, mut unknown_state_filters) = (BTreeSet::new(), Vec::new());
@@ -591,7 +593,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     }
     let refuse =
         |error: ErrorCode| call.answer(&ListTransactionsResponse { error_code: error.code(), ..Default::default() });
-    // Before the pattern, which may take megabytes.
+    // Take the permit first, because the compiled pattern may use megabytes.
     let _turn = turn_to_tell(broker).await;
     let pattern = match pattern(request.transactional_id_pattern.as_deref()) {
         Ok(pattern) => pattern,
@@ -615,7 +617,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         let listed = match asked.answer().await? {
             coordinator::Reply::Transaction(TransactionReply::Listed(listed)) => listed,
             coordinator::Reply::Refused(error) => return refuse(error),
-            other => unreachable!("not of the transaction coordinator: {other:?}"),
+            other => unreachable!("unexpected coordinator reply to ListTransactions: {other:?}"),
         };
         pace.rest();
         for (id, producer, state) in listed {
@@ -635,7 +637,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
     call.answer(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }
 
-/// The filter on ids.
+/// Compiles the regular expression that filters transactional ids. Returns `None` if it is absent or empty.
 fn pattern(text: Option<&str>) -> Result<Option<Pattern>, ErrorCode> {
     let compile = |text| Pattern::compile(text).map_err(|_| ErrorCode::InvalidRegularExpression);
     text.filter(|text| !text.is_empty()).map(compile).transpose()

@@ -1,7 +1,8 @@
-//! Whether producers may append in their transactions: asked of the partition, then of the coordinator (KIP-890).
+//! Verifies that a partition is part of a producer's transaction before an append (KIP-890). The partition is checked
+//! first, then the coordinator.
 //!
-//! The invariant: a batch or an offset that opens a transaction in a partition comes with a guard that the
-//! partition gave out before the coordinator was asked, so that a marker in between voids it.
+//! Invariant: the batch or offset commit that opens a transaction on a partition carries a guard, which the partition
+//! issued before the coordinator was consulted. A transaction marker written in between invalidates the guard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,41 +17,41 @@ use super::route::{Fan, results};
 use crate::broker::Broker;
 use crate::call::HangUp;
 
-/// The first pause before the coordinator is asked again while it still ends the transaction before; doubled
-/// each time.
+/// Initial retry delay while the coordinator is still completing the previous transaction. Doubles on each retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
-/// How long it is asked again (Kafka's `add.partitions.to.txn.retry.backoff.max.ms`).
+/// Total time to retry CONCURRENT_TRANSACTIONS (Kafka's `add.partitions.to.txn.retry.backoff.max.ms`).
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// What a client's version expects of the broker.
+/// The transaction verification that a client's API version expects from the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Partitions were added before; old errors.
+    /// The client has added the partitions itself and does not understand TRANSACTION_ABORTABLE.
     Verify,
-    /// Partitions were added before; TRANSACTION_ABORTABLE is understood.
+    /// The client has added the partitions itself and understands TRANSACTION_ABORTABLE.
     VerifyAbortable,
-    /// The broker adds the partition; each transaction has an epoch of its own.
+    /// The broker adds the partition, and every transaction bumps the producer epoch.
     Add,
 }
 
-/// A producer in a partition.
+/// A transactional append that needs verification.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted {
-    /// Where.
+    /// The partition to append to.
     pub id: PartitionId,
-    /// Who.
+    /// The producer's id and epoch.
     pub producer: Producer,
-    /// The sequence of its first record, −1 for offsets.
+    /// Sequence number of the first record, or -1 for an offset commit.
     pub first_sequence: i32,
 }
 
-/// A guard if the transaction is to be opened there, `None` if it is open; or the client's error.
+/// The result of verifying one append: a guard if it opens the transaction on the partition, `None` if the transaction
+/// is already open there, or the error for the client.
 pub type Verified = Result<Option<Guard>, ErrorCode>;
 
-/// Verifies each of `wanted`, in order.
+/// Verifies transactional appends and returns one result for each, in order.
 ///
 /// # Errors
-/// If the node stops.
+/// If the node is shutting down.
 pub async fn verify(
     broker: &Broker,
     transactional_id: &str,
@@ -79,8 +80,8 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Whether the coordinator is asked about partitions that clients added themselves. Those that the broker adds it is
-/// told of in any case.
+/// Returns true if partitions added by clients are verified with the coordinator. Partitions added by the broker always
+/// go to the coordinator.
 fn is_enabled(broker: &Broker) -> bool {
     let image = broker.image();
     image.broker_values(broker.settings()).boolean("transaction.partition.verification.enable")
@@ -108,8 +109,8 @@ async fn ask_partitions(broker: &Broker, operation: Operation, wanted: &[Wanted]
     Ok(verified)
 }
 
-/// The coordinator's verdict on each partition. While it is still busy with the end of the transaction before, a
-/// client of version 2 is not troubled: it may send as soon as its EndTxn is answered.
+/// Returns the coordinator's error code for each partition. For transaction version 2 clients, which may produce as
+/// soon as EndTxn returns, retries while the previous transaction is still completing.
 async fn ask_coordinator(
     broker: &Broker,
     transactional_id: &str,
@@ -150,7 +151,7 @@ async fn ask_coordinator(
         Ok(TransactionReply::Partitions(results)) => {
             results.into_iter().map(|(topic, partition, error)| ((topic, partition), error)).collect()
         }
-        Ok(other) => unreachable!("not the answer to this question: {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to AddPartitions: {other:?}"),
     };
     let of = |name: Option<(String, i32)>| {
         name.and_then(|name| results.get(&name).copied()).unwrap_or(ErrorCode::UnknownTopicOrPartition)
@@ -158,10 +159,10 @@ async fn ask_coordinator(
     Ok(names.into_iter().map(of).collect())
 }
 
-/// Asks the coordinator of the transactional id.
+/// Sends `request` to the coordinator of `transactional_id` and waits for the reply.
 ///
 /// # Errors
-/// If the node stops; the inner error is the coordinator's.
+/// If the node is shutting down. The inner error comes from the coordinator.
 pub async fn ask(
     broker: &Broker,
     transactional_id: &str,
@@ -175,16 +176,17 @@ fn of_transaction(reply: coordinator::Reply) -> Result<TransactionReply, ErrorCo
     match reply {
         coordinator::Reply::Transaction(reply) => Ok(reply),
         coordinator::Reply::Refused(error) => Err(error),
-        other => unreachable!("not of the transaction coordinator: {other:?}"),
+        other => unreachable!("expected a transaction coordinator reply, got {other:?}"),
     }
 }
 
-/// What a client of that version understands (`AddPartitionsToTxnManager`, `ReplicaManager`).
+/// Maps a coordinator error to one that the client's version understands, like Kafka's `AddPartitionsToTxnManager` and
+/// `ReplicaManager`.
 fn for_client(error: ErrorCode, operation: Operation) -> ErrorCode {
     match error {
         ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
         ErrorCode::TransactionAbortable if operation == Operation::Verify => ErrorCode::InvalidTxnState,
-        // Older clients do not send again after these, but after NOT_ENOUGH_REPLICAS.
+        // Older clients do not retry these errors, but they do retry NOT_ENOUGH_REPLICAS.
         ErrorCode::ConcurrentTransactions if operation != Operation::Add => ErrorCode::NotEnoughReplicas,
         ErrorCode::CoordinatorLoadInProgress | ErrorCode::CoordinatorNotAvailable | ErrorCode::NotCoordinator => {
             ErrorCode::NotEnoughReplicas

@@ -16,15 +16,15 @@ use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, His
 use super::process::ProcessFigures;
 use crate::apis::SERVED;
 
-/// Picks a figure of an API, or of a core.
+/// Selects one counter from an API's statistics.
 type OfApi = fn(&ApiStats) -> &Counter;
 type CounterOf = fn(&CoreStats) -> &Counter;
 type HistogramOf = fn(&CoreStats) -> &Histogram;
 
-/// The type of such a text.
+/// The HTTP content type of the Prometheus text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What belongs to the node and to none of its cores.
+/// Node-wide values that do not belong to any one core.
 pub(super) struct Node {
     pub(super) is_ready: bool,
     pub(super) memory_limit_bytes: u64,
@@ -32,7 +32,7 @@ pub(super) struct Node {
     pub(super) now: Instant,
 }
 
-/// All figures. Those of cores are their sums, but for what says which core it is of.
+/// Renders all metrics. Per-core values are summed, unless the metric has a `core` label.
 pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessFigures) -> String {
     let mut text = Text { out: String::with_capacity(32 << 10), cores };
     text.requests();
@@ -68,7 +68,7 @@ struct Text<'a> {
     cores: &'a [Arc<CoreStats>],
 }
 
-/// The parts.
+/// The metric families, by subject.
 impl Text<'_> {
     fn requests(&mut self) {
         let of_api: [(_, _, OfApi); 3] = [
@@ -297,7 +297,7 @@ impl Text<'_> {
     }
 }
 
-/// The format.
+/// Helpers that write the text format.
 impl Text<'_> {
     fn family(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}"));
@@ -309,14 +309,14 @@ impl Text<'_> {
     }
 
     fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        writeln!(self.out, "{line}").expect("a String takes all");
+        writeln!(self.out, "{line}").expect("writing to a String cannot fail");
     }
 
     fn sum(&self, of: impl Fn(&CoreStats) -> &Counter) -> u64 {
         self.cores.iter().map(|core| of(core).get()).sum()
     }
 
-    /// A sample for each of a hundred names that never occur would only be read past.
+    /// Writes a sample only if it is non-zero, to omit the many label values that never occur.
     fn sample_if_any(&mut self, name: &str, key: &str, value: &str, total: u64) {
         if total > 0 {
             self.sample(name, &label(key, value), total);
@@ -368,8 +368,8 @@ impl Text<'_> {
         }
     }
 
-    /// The samples of one; `label` is empty or one pair. Counts are cumulative, and their last one is the whole count,
-    /// whatever a core adds meanwhile.
+    /// Writes one histogram's samples; `label` is empty or one `key="value"` pair. The cumulative `+Inf` bucket always
+    /// equals `_count`, even while cores keep recording.
     fn histogram(&mut self, name: &str, label: &str, of: fn(&CoreStats) -> &Histogram) {
         let (mut counts, mut sum) = ([0; BUCKETS + 1], Duration::ZERO);
         for histogram in self.cores.iter().map(|core| of(core)) {

@@ -1,12 +1,13 @@
-//! The figures of all cores over HTTP, beside the brokers' own port: `/metrics` as Prometheus' text, `/ready`, `/live`.
+//! The HTTP endpoint for `/metrics` (Prometheus text format) and the `/ready` and `/live` probes.
 //!
-//! One thread of its own, which sleeps until somebody asks, and reads what cores count without asking them: a core that
-//! hangs cannot keep its figures from being seen. Each request has a thread for as long as it takes, at most
-//! [`METRICS_PATIENCE`] each way: who is silent keeps no probe from its answer.
-//! The invariant: nothing here touches the cores' rings, files or locks of the data path. It is the only code of the
-//! broker that uses sockets of the standard library; `tests/tidy.rs` of the engine names it.
+//! A dedicated thread accepts connections. The cores' counters are read directly, so a stalled core still shows up in
+//! the metrics. Each request gets its own thread and [`METRICS_TIMEOUT`] per direction, so an idle client cannot block
+//! a probe.
 //!
-//! [`METRICS_PATIENCE`]: crate::limits::METRICS_PATIENCE
+//! Invariant: this module never touches the io_uring instances, files or locks of the data path. It uses standard
+//! library sockets, for which the tidy test makes an exception.
+//!
+//! [`METRICS_TIMEOUT`]: crate::limits::METRICS_TIMEOUT
 
 pub(crate) mod metrics;
 mod process;
@@ -31,37 +32,37 @@ use crate::limits::{
 use crate::security::audit::Who;
 use crate::security::node::METRICS_LISTENER;
 
-/// Listens where the settings say, if anywhere.
+/// Binds the metrics address, if there is one. If the default address is unavailable, logs a warning and returns
+/// `None`, since several brokers may share a machine.
 ///
 /// # Errors
-/// The sentence that says why it cannot, if the operator has named the address. At the default one it is said once and
-/// done without: two brokers on one machine are no mistake.
+/// If an explicitly configured address cannot be bound.
 pub fn listen(wanted: Option<MetricsAddress>) -> Result<Option<TcpListener>, String> {
     let Some(MetricsAddress { address, is_default }) = wanted else { return Ok(None) };
-    #[expect(clippy::disallowed_methods, reason = "the thread of the metrics has no Io")]
+    #[expect(clippy::disallowed_methods, reason = "the metrics thread has no Io")]
     let listener = TcpListener::bind(address);
     match listener {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if is_default => {
-            tracing::warn!("no metrics: cannot listen on {address} ({error}); choose another address with --metrics");
+            tracing::warn!("metrics are disabled: cannot listen on {address} ({error}); choose another address with --metrics");
             Ok(None)
         }
         Err(error) => Err(format!(
-            "Cannot serve metrics on {address}: {error}. Choose another address with --metrics, or none with \
-             --metrics off."
+            "Cannot serve metrics on {address}: {error}. Choose another address with --metrics, or disable \
+             them with --metrics off."
         )),
     }
 }
 
-/// Serves the figures of a broker with this config from now on.
+/// Starts the thread that serves metrics on `listener`.
 ///
 /// # Errors
-/// If there can be no thread for it.
+/// If the thread cannot be started.
 pub fn serve(listener: TcpListener, config: Arc<BrokerConfig>, plan: &CorePlan) -> io::Result<()> {
     let scheme =
         if config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{}/metrics", listener.local_addr()?);
-    // Where the metadata shares a shard's processor, the system finds it one with nothing to do.
+    // Run on the metadata CPU unless a shard shares it. In that case let the OS pick an idle CPU.
     let processor = (!plan.metadata_shares()).then_some(plan.metadata);
     let (shards, process) = (plan.shards.len(), process::Process::open());
     let watch = Arc::new(Watch { config, shards, process, served: Mutex::default(), ended: Condvar::new() });
@@ -72,12 +73,12 @@ struct Watch {
     config: Arc<BrokerConfig>,
     shards: usize,
     process: process::Process,
-    /// Requests under way, the oldest first.
+    /// The connections being served, oldest first.
     served: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
     ended: Condvar,
 }
 
-/// What is answered: a status line's end, a type, a body.
+/// An HTTP response: status, content type and body.
 type Answer = (&'static str, &'static str, String);
 
 const PLAIN: &str = "text/plain; charset=utf-8";
@@ -92,19 +93,19 @@ impl Watch {
         }
     }
 
-    /// Answers on another thread. If there are too many, one is ended first.
+    /// Serves a connection on a new thread. At the connection limit, closes another connection first.
     fn answer_beside(self: &Arc<Watch>, stream: Arc<TcpStream>, peer: SocketAddr) {
         let mut served = self.served();
         while served.len() >= METRICS_AT_ONCE {
             let place = who_gives_way(served.iter().map(|(address, _)| *address));
-            let (_, oldest) = &served[place.expect("there are many")];
+            let (_, oldest) = &served[place.expect("the connection list is not empty at the limit")];
             drop(oldest.shutdown(Shutdown::Both));
-            served = self.ended.wait(served).expect("no holder of the lock panics");
+            served = self.ended.wait(served).expect("the connection list lock is not poisoned");
         }
         served.push((peer.ip(), stream.clone()));
         let watch = self.clone();
         let body = move || {
-            // Who leaves early, or never asks, misses only the own answer.
+            // An error affects only this client, so ignore it.
             drop(watch.answer(&stream, peer));
             watch.served().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
             watch.ended.notify_one();
@@ -115,7 +116,7 @@ impl Watch {
     }
 
     fn served(&self) -> MutexGuard<'_, Vec<(IpAddr, Arc<TcpStream>)>> {
-        self.served.lock().expect("no holder of the lock panics")
+        self.served.lock().expect("the connection list lock is not poisoned")
     }
 
     fn answer(&self, stream: &TcpStream, peer: SocketAddr) -> io::Result<()> {
@@ -136,13 +137,13 @@ impl Watch {
             (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
                 let who = Who { principal: None, peer, listener: METRICS_LISTENER };
                 let reason =
-                    if request.authorization.is_empty() { "it has shown nothing" } else { "its secret is wrong" };
+                    if request.authorization.is_empty() { "the request has no Authorization header" } else { "the token or password is wrong" };
                 self.config.security.audit.note_failure(uring::wall_clock_ms(), &who, guard.scheme(), reason);
                 challenge = format!("WWW-Authenticate: {} realm=\"corelog\"\r\n", guard.scheme());
-                ("401 Unauthorized", PLAIN, "see --metrics-auth\n".to_owned())
+                ("401 Unauthorized", PLAIN, "authentication required; see --metrics-auth\n".to_owned())
             }
             (Some(request), _) => self.page(&request.path),
-            (None, _) => ("400 Bad Request", PLAIN, "not an HTTP request\n".to_owned()),
+            (None, _) => ("400 Bad Request", PLAIN, "expected an HTTP GET request\n".to_owned()),
         };
         let head = format!(
             "HTTP/1.1 {status}\r\n{challenge}Content-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
@@ -160,10 +161,10 @@ impl Watch {
         match path {
             "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
             "/ready" => {
-                says(is_ready(&self.config.shared), if self.shards > 0 { "not taking produce" } else { "no quorum" })
+                says(is_ready(&self.config.shared), if self.shards > 0 { "not accepting produce requests" } else { "no quorum" })
             }
-            "/live" => says(is_live(&self.config.shared, self.shards, uring::now()), "a core makes no progress"),
-            _ => ("404 Not Found", PLAIN, "there are /metrics, /ready and /live\n".to_owned()),
+            "/live" => says(is_live(&self.config.shared, self.shards, uring::now()), "a core is stalled or has not started"),
+            _ => ("404 Not Found", PLAIN, "not found; the available paths are /metrics, /ready and /live\n".to_owned()),
         }
     }
 
@@ -179,27 +180,27 @@ impl Watch {
 }
 
 fn cores(shared: &Shared) -> Vec<Arc<CoreStats>> {
-    shared.stats.lock().expect("no holder of the lock panics").clone()
+    shared.stats.lock().expect("the stats lock is not poisoned").clone()
 }
 
-/// Whether clients can connect and produce.
+/// Returns true if clients can connect and produce.
 fn is_ready(shared: &Shared) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
     listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
 }
 
-/// Whether every core, the metadata's included, has run its tasks of late.
+/// Returns true if every core, including the metadata core, has a recent heartbeat.
 fn is_live(shared: &Shared, shards: usize, now: Instant) -> bool {
     let cores = cores(shared);
     cores.len() == shards + 1 && cores.iter().all(|core| since(core, now) <= HEARTBEAT_PATIENCE)
 }
 
-/// How long ago the core's heart beat.
+/// Returns the time since the core's last heartbeat.
 fn since(core: &CoreStats, now: Instant) -> Duration {
     now.since(Instant(core.heartbeat_ns.get()))
 }
 
-/// A connection that ends in time, however slowly its bytes come and go.
+/// A TCP stream with absolute read and write deadlines, which a slow peer cannot extend.
 struct Timed<'s> {
     stream: &'s TcpStream,
     last_read: Instant,
@@ -228,16 +229,16 @@ impl Write for Timed<'_> {
     }
 }
 
-/// What is asked for.
+/// A parsed HTTP GET request.
 #[derive(Debug, PartialEq, Eq)]
 struct Get {
-    /// Without its query.
+    /// The request path, without the query string.
     path: String,
-    /// Empty if there is no such header.
+    /// The value of the Authorization header; empty if absent.
     authorization: String,
 }
 
-/// `None` if what comes is no GET of a bearable size.
+/// Reads an HTTP request. Returns `None` if it is malformed, too large or not a GET.
 fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
     let mut bytes = Vec::with_capacity(1 << 10);
     loop {
@@ -252,7 +253,7 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
     }
 }
 
-/// What the beginning of a request says.
+/// The result of parsing the bytes of an HTTP request received so far.
 #[derive(Debug, PartialEq, Eq)]
 enum Parsed {
     Get(Get),
@@ -284,15 +285,15 @@ mod tests {
     #[test]
     fn ready_is_who_listens_and_takes_produce() {
         let (shared, core) = (Shared::default(), Arc::new(CoreStats::default()));
-        shared.stats.lock().expect("a new lock").push(core.clone());
-        assert!(!is_ready(&shared), "before it listens");
+        shared.stats.lock().expect("the stats lock is not poisoned").push(core.clone());
+        assert!(!is_ready(&shared), "not ready before listening");
         shared.listening.store(true, Ordering::Relaxed);
         assert!(is_ready(&shared));
         core.is_unready.set(1);
-        assert!(!is_ready(&shared), "with a full disk");
+        assert!(!is_ready(&shared), "not ready with a full disk");
         core.is_unready.set(0);
         shared.stopping.store(true, Ordering::Relaxed);
-        assert!(!is_ready(&shared), "while it stops");
+        assert!(!is_ready(&shared), "not ready during shutdown");
     }
 
     #[test]
@@ -301,16 +302,16 @@ mod tests {
         let add = |at: Instant| {
             let core = Arc::new(CoreStats::default());
             core.beat(at.0);
-            shared.stats.lock().expect("a new lock").push(core);
+            shared.stats.lock().expect("the stats lock is not poisoned").push(core);
         };
         add(now);
-        assert!(!is_live(&shared, 1, now), "the metadata's core has not started");
+        assert!(!is_live(&shared, 1, now), "the metadata core has not started");
         add(now);
         assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + HEARTBEAT_PATIENCE));
         let late = now + HEARTBEAT_PATIENCE + Duration::from_nanos(1);
-        assert!(!is_live(&shared, 1, late), "both hang");
+        assert!(!is_live(&shared, 1, late), "both cores are stalled");
         cores(&shared)[0].beat(late.0);
-        assert!(!is_live(&shared, 1, late), "one hangs");
+        assert!(!is_live(&shared, 1, late), "one core is stalled");
         cores(&shared)[1].beat(late.0);
         assert!(is_live(&shared, 1, late));
     }

@@ -1,21 +1,21 @@
-//! What Linux says of this process.
+//! Process metrics read from `/proc/self`.
 //!
-//! A figure that it does not say is left out rather than invented.
+//! A value that the kernel does not provide is omitted, not estimated.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// Ticks of a second in `/proc/self/stat`: 100 in every Linux' interface to programs, whatever the kernel's own.
+/// Clock ticks per second in `/proc/self/stat`. Linux reports 100 to user space regardless of the kernel's tick rate.
 const TICKS: f64 = 100.0;
 
-/// Files of `/proc` kept open, so that they can be read where no descriptor is left.
+/// Files in `/proc/self`, kept open so that they can be read even when file descriptors run out.
 pub(super) struct Process {
     stat: Option<File>,
     status: Option<File>,
     limits: Option<File>,
 }
 
-/// What is known at one moment.
+/// A snapshot of the process metrics; `None` where a value is unavailable.
 pub(super) struct ProcessFigures {
     pub(super) cpu_seconds: Option<f64>,
     pub(super) resident_bytes: Option<u64>,
@@ -26,7 +26,7 @@ pub(super) struct ProcessFigures {
 
 impl Process {
     pub(super) fn open() -> Process {
-        #[expect(clippy::disallowed_methods, reason = "the thread of the metrics has no Io")]
+        #[expect(clippy::disallowed_methods, reason = "the metrics thread has no Io")]
         let open = |name: &str| File::open(format!("/proc/self/{name}")).ok();
         Process { stat: open("stat"), status: open("status"), limits: open("limits") }
     }
@@ -50,12 +50,13 @@ fn read(file: Option<&File>) -> String {
     String::from_utf8_lossy(&bytes[..len]).into_owned()
 }
 
-/// The first word after `name` at the start of a line.
+/// Returns the first word after `name` on the line that starts with `name`.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()
 }
 
-/// The command's name, in parentheses, may hold anything; what follows are numbers.
+/// Parses user plus system CPU time from `/proc/self/stat`. Fields are counted from the last `)`, because the command
+/// name may contain any character.
 fn cpu_seconds(stat: &str) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
@@ -63,7 +64,8 @@ fn cpu_seconds(stat: &str) -> Option<f64> {
     Some((user + system) as f64 / TICKS)
 }
 
-/// Since Linux 6.2 the directory's size is their number; before that they are counted.
+/// Returns the number of open file descriptors. Since Linux 6.2 this is the size of `/proc/self/fd`; on older kernels
+/// its entries are counted.
 fn open_descriptors() -> Option<u64> {
     let told = std::fs::metadata("/proc/self/fd").ok().map(|directory| directory.len()).filter(|count| *count > 0);
     told.or_else(|| Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as u64))

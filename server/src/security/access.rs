@@ -1,5 +1,5 @@
-//! What the client of a call may do: a handler asks [`authorize`] before it does anything, or tells anything, about a
-//! resource.
+//! Authorization checks for request handlers. A handler calls [`authorize`] before it acts on a resource or reveals
+//! anything about it.
 
 use engine::coordinator::group::Visible;
 use engine::metadata::acls::{ResourceType, Subject};
@@ -12,13 +12,13 @@ use crate::call::Call;
 use crate::security::audit::{Event, short};
 use crate::security::authorizer::{Operation, Resource};
 
-/// The operations were not asked for.
+/// Value of a response's `authorized_operations` field when the client did not request it.
 pub const OPERATIONS_NOT_ASKED: i32 = i32::MIN;
 
-/// Whether the client of a call may do `operation` to `resource`.
+/// Checks that the client may perform `operation` on `resource`. A denial is written to the audit log.
 ///
 /// # Errors
-/// The error that the client is turned away with.
+/// The authorization error code for the resource type.
 pub fn authorize(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
     if allows(broker, call, operation, resource) {
         return Ok(());
@@ -26,20 +26,20 @@ pub fn authorize(broker: &Broker, call: &Call, operation: Operation, resource: R
     Err(deny(broker, call, operation, resource))
 }
 
-/// Whether ACLs have a say in what the client of a call may do.
+/// Returns true if ACLs apply to the client: an authorizer is configured and the client is not a super user.
 pub fn is_held_by_acls(broker: &Broker, call: &Call) -> bool {
     broker.authorizer.as_ref().is_some_and(|it| !it.is_super(call.client.subject()))
 }
 
-/// Whether anything may be forbidden now that the image `before` has allowed.
+/// Returns true if the ACLs may have changed since the metadata image `before`.
 pub fn may_have_changed(broker: &Broker, before: &MetadataImage) -> bool {
     broker.authorizer.is_some() && broker.image().offset != before.offset
 }
 
-/// Whether what the image `before` has allowed is still allowed, for a request that has waited since.
+/// Repeats the authorization check for a request that has been waiting since the metadata image `before` was current.
 ///
 /// # Errors
-/// The error that the client is turned away with now.
+/// The authorization error code, if `before` allowed the operation and the current ACLs deny it.
 pub fn authorize_again(
     broker: &Broker,
     call: &Call,
@@ -54,7 +54,7 @@ pub fn authorize_again(
     }
 }
 
-/// Notes that the client of a call is turned away; gives the error.
+/// Writes a denial to the audit log and returns the error code for the client.
 fn deny(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> ErrorCode {
     broker.audit.note(broker.io().wall_clock_ms(), Event::Denied, &call.client.who(), || {
         let (operation, kind) = (format!("{operation:?}"), format!("{:?}", resource.kind()));
@@ -63,7 +63,8 @@ fn deny(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'
     resource.error()
 }
 
-/// The same where a no only leaves something out, or is not the last word: the audit is not told.
+/// Returns true if the client may perform `operation` on `resource`, without auditing a denial. Use this to filter
+/// results, or when another check may still grant access.
 pub fn allows(broker: &Broker, call: &Call, operation: Operation, resource: Resource<'_>) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
     let image = broker.image();
@@ -76,8 +77,8 @@ pub fn allows(broker: &Broker, call: &Call, operation: Operation, resource: Reso
     }
 }
 
-/// Whether the client of a call may do `operation` to some topic: one that an ACL names, or any that none does. (Kafka asks
-/// about a topic named `hardcode`.)
+/// Returns true if the client may perform `operation` on at least one topic. As in Kafka, a topic named `hardcode`
+/// stands in for the topics that no ACL names.
 pub fn allows_on_any_topic(broker: &Broker, call: &Call, operation: Operation) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
     let (acls, subject) = (broker.image().acls.clone(), call.client.subject());
@@ -85,7 +86,7 @@ pub fn allows_on_any_topic(broker: &Broker, call: &Call, operation: Operation) -
         || authorizer.allows(&acls, subject, operation, Resource::Topic("hardcode"))
 }
 
-/// The topics that the client of a call may see, by the ACLs of now.
+/// Returns a filter for the topics that the client may describe, based on a snapshot of the current ACLs.
 pub fn visible_topics(broker: &Broker, call: &Call) -> Visible {
     let Some(authorizer) = broker.authorizer.clone() else { return Visible::default() };
     let acls = broker.image().acls.clone();
@@ -96,7 +97,7 @@ pub fn visible_topics(broker: &Broker, call: &Call) -> Visible {
     })
 }
 
-/// What the client of a call may do to `resource`, as bits of `AclOperation`.
+/// Returns the operations that the client may perform on `resource`, as a bit set indexed by `AclOperation` code.
 pub fn authorized_operations(broker: &Broker, call: &Call, resource: Resource<'_>) -> i32 {
     let allowed = resource.operations().iter().filter(|operation| allows(broker, call, **operation, resource));
     allowed.fold(0, |bits, operation| bits | 1 << operation.code())

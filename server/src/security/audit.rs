@@ -1,7 +1,7 @@
-//! The audit: a line of JSON for each failed authentication, denied operation and administrative change.
+//! The audit log: one JSON line per failed authentication, denied operation and administrative change.
 //!
-//! The invariant: a core never waits for it, a line is bounded, and a flood of one kind of event takes no lines from another. What is
-//! left out is counted in a line of its own. Those who call it give it no secrets.
+//! Invariants: auditing never blocks a core, and lines have a limited size. Each event type has its own rate limit, so
+//! a flood of one cannot suppress another. Dropped lines are counted in a summary line. Callers must not pass secrets.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,18 +12,20 @@ use serde_json::{Value, json};
 
 use crate::limits;
 
-/// What has happened.
+/// The type of an audit event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// TLS or SASL has not let a client in.
+    /// A client failed TLS or SASL authentication.
     AuthenticationFailed,
-    /// The ACLs have not let it do something.
+    /// The ACLs denied an operation.
     Denied,
-    /// It has asked for a change that it may ask for.
+    /// An authorized client requested an administrative change.
     Change,
-    /// Nothing has come of that. Anybody can ask for what cannot be done, which must take no lines from changes.
+    /// A requested change was rejected. Any client can cause this event, so it is rate-limited separately from real
+    /// changes.
     Refused,
-    /// It has made, renewed or ended a delegation token, which needs no right either.
+    /// A delegation token was created, renewed or expired. This needs no permission, so it is also rate-limited
+    /// separately.
     Token,
 }
 
@@ -40,48 +42,51 @@ impl Event {
         }
     }
 
-    /// Changes are of those who may make them, and matter most.
+    /// Returns the event type's rate limit. Changes get a higher one, because they matter most and only authorized
+    /// clients cause them.
     fn lines_a_second(self) -> u32 {
         if self == Event::Change { 10 * limits::AUDIT_LINES_A_SECOND } else { limits::AUDIT_LINES_A_SECOND }
     }
 }
 
-/// To whom it has happened.
+/// The client that an audit event is about.
 pub struct Who<'a> {
-    /// `User:name`; of a failed authentication that for which it was tried, if there is such a one.
+    /// The principal, `User:name`. For a failed authentication this is the attempted user, if that user exists.
     pub principal: Option<&'a str>,
-    /// From where.
+    /// The client's socket address.
     pub peer: SocketAddr,
-    /// By which listener.
+    /// The name of the listener that the client connected to.
     pub listener: &'a str,
 }
 
-/// The audit of one core, or of the ports that no core's connections come by. Times are milliseconds since 1970.
+/// A rate-limited handle to the audit log. Each core has one, and the inter-node and metrics listeners share another.
+/// Times are milliseconds since the Unix epoch.
 #[derive(Default)]
 pub struct Audit {
-    /// `None` if there is no audit.
+    /// Channel to the writer thread; `None` if auditing is disabled.
     lines: Option<SyncSender<String>>,
-    /// By kind of event: lines written in this second, and those left out.
+    /// Per event type: the lines written in the current second, and the dropped lines not yet reported.
     counts: [(AtomicU32, AtomicU64); Event::ALL.len()],
 }
 
 impl Audit {
-    /// One that sends its lines there.
+    /// Creates a handle that sends to `lines`. `None` disables auditing.
     pub fn new(lines: Option<SyncSender<String>>) -> Audit {
         Audit { lines, counts: Default::default() }
     }
 
-    /// One that writes to the same place, and has bounds of its own.
+    /// Returns a handle with the same destination and its own rate limits.
     pub fn another(&self) -> Audit {
         Audit::new(self.lines.clone())
     }
 
-    /// Whether anybody reads it.
+    /// Returns true if auditing is enabled.
     pub fn is_on(&self) -> bool {
         self.lines.is_some()
     }
 
-    /// Writes a line with the fields of the object that `what` gives.
+    /// Writes an audit line with the fields of the JSON object returned by `details`. The line is dropped and counted
+    /// if it exceeds the rate limit or the queue is full.
     pub fn note(&self, now_ms: i64, event: Event, who: &Who<'_>, what: impl FnOnce() -> Value) {
         let (written, missing) = &self.counts[event as usize];
         let line = || {
@@ -97,7 +102,7 @@ impl Audit {
         }
     }
 
-    /// Writes that of a failed authentication.
+    /// Writes an audit line for a failed authentication.
     pub fn note_failure(&self, now_ms: i64, who: &Who<'_>, mechanism: &str, reason: &str) {
         self.note(
             now_ms,
@@ -107,7 +112,7 @@ impl Audit {
         );
     }
 
-    /// To be called each second.
+    /// Resets the rate limits and reports dropped lines. Must be called once per second.
     pub fn tick(&self, now_ms: i64) {
         for (event, (written, missing)) in Event::ALL.iter().zip(&self.counts) {
             written.store(0, Relaxed);
@@ -124,12 +129,13 @@ impl Audit {
     }
 }
 
-/// As much as a line has of a text that a client has chosen.
+/// Truncates client-supplied text to the length allowed in an audit line.
 pub fn short(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::AUDIT_TEXT_BYTES)]
 }
 
-/// These in lists of which each fits a line. Beyond so many lists the last says how many more there are.
+/// Splits `items` into at most `max` lists that each fit in one audit line. If items remain, the last list ends with
+/// their count.
 pub fn listed(items: impl IntoIterator<Item = impl ToString>, most: usize) -> Vec<Vec<String>> {
     let (mut items, mut lists, mut bytes) = (items.into_iter(), Vec::<Vec<String>>::new(), limits::AUDIT_LIST_BYTES);
     while let Some(item) = items.next() {
@@ -137,7 +143,7 @@ pub fn listed(items: impl IntoIterator<Item = impl ToString>, most: usize) -> Ve
             lists.push(Vec::new());
             bytes = 0;
         }
-        let list = lists.last_mut().expect("there may be one");
+        let list = lists.last_mut().expect("at least one list is allowed");
         if bytes >= limits::AUDIT_LIST_BYTES {
             list.push(format!("and {} more", 1 + items.count()));
             break;

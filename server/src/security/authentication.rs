@@ -1,8 +1,8 @@
-//! From a new connection to a client that is known: TLS, then SASL, and SASL again before a session ends (KIP-368).
+//! Client authentication: the TLS handshake, SASL, and SASL re-authentication before a session expires (KIP-368).
 //!
-//! The invariant: on a listener with SASL no request reaches a handler but while [`Authenticator::lets_pass`] says so, which is from
-//! the end of an exchange until the end of its session or the beginning of the next exchange. A connection's user never changes, and
-//! any failure ends the connection.
+//! Invariant: on a SASL listener, a request reaches a handler only if [`Authenticator::permits`] returns true. That
+//! holds from the end of a successful exchange until the session expires or the next exchange begins. A connection's
+//! user never changes, and any failure closes the connection.
 
 use std::io;
 use std::time::Duration;
@@ -26,8 +26,9 @@ use crate::security::sasl::{Exchange, Failure, Identity, Mechanism, Sasl, Step, 
 use crate::security::scope::CENTURY;
 use crate::{handlers, limits};
 
-/// Does what comes before the first request. Gives the stream to read requests from, and on a listener with SASL what they have to pass;
-/// `None` if the client is not served.
+/// Prepares a new connection for its first request, including the TLS handshake if the listener uses TLS. Returns the
+/// stream and, on a SASL listener, the authenticator that must check each request. Returns `None` if the connection
+/// must be closed.
 pub async fn begin(
     broker: &Broker,
     client: &Client,
@@ -47,7 +48,7 @@ pub async fn begin(
         let known = match stream.handshake_by(&broker.lobby.ration).await {
             Ok(()) => listener.user_of(&stream.peer_certificates(), broker.io().wall_clock_ms()),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-            // It has left, as probes of a port do.
+            // The peer disconnected, as port probes do. This is not an authentication failure.
             Err(_) => return None,
         };
         user = known.map_err(|reason| note_failure(broker, client, "TLS", None, &reason)).ok()?;
@@ -62,15 +63,15 @@ pub async fn begin(
     Some((stream, None))
 }
 
-/// The SASL of one connection.
+/// The SASL state machine of one connection.
 ///
-/// New → Exchanging by SaslHandshake; Exchanging → Known by its last token; Known → Exchanging by SaslHandshake, if the session ends at
-/// all; any → Failed.
+/// SaslHandshake moves `New` to `Exchanging`, and the last token of the exchange moves it to `Authenticated`. If the
+/// session has an expiry, another SaslHandshake returns to `Exchanging`. Any state can move to `Failed`.
 pub struct Authenticator {
     state: State,
-    /// That of the last exchange that has succeeded.
+    /// The session created by the last successful exchange.
     session: Option<Session>,
-    /// Until there is one.
+    /// The connection's handshake slot, held until the first exchange succeeds.
     seat: Option<Seat>,
 }
 
@@ -78,7 +79,8 @@ enum State {
     New {
         has_versions: bool,
     },
-    /// After SaslHandshake 0 tokens come and go as frames of their own, without headers.
+    /// A SASL exchange is in progress. `is_raw` is set after SaslHandshake v0, where tokens are sent as bare frames
+    /// without Kafka headers.
     Exchanging {
         mechanism: Mechanism,
         exchange: Exchange,
@@ -90,37 +92,39 @@ enum State {
 
 struct Session {
     mechanism: Mechanism,
-    /// When it was last begun anew.
+    /// Time of the last re-authentication, if any.
     renewed: Option<Instant>,
 }
 
-/// What the client is told of its token: one of the server's and how long its session lasts, or why it has failed.
+/// Result of processing a client's SASL token: the server's token and the session lifetime, or the error message for
+/// the client.
 type Reply = Result<(Vec<u8>, Option<Duration>), String>;
 
 impl Authenticator {
-    /// Whether the client has never authenticated.
+    /// Returns true if the client has not yet authenticated on this connection.
     pub fn is_new(&self) -> bool {
         self.session.is_none()
     }
 
-    /// Whether the next frame is for [`Authenticator::raw_token`].
+    /// Returns true if the next frame is a bare SASL token, to be passed to [`Authenticator::handle_raw_token`].
     pub fn wants_raw_token(&self) -> bool {
         matches!(self.state, State::Exchanging { is_raw: true, .. })
     }
 
-    /// Takes a token that is a frame of its own.
+    /// Handles a SASL token sent as a bare frame (SaslHandshake v0). On failure the response closes the connection.
     pub async fn raw_token(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Answer {
         let Ok((reply, _)) = self.step(broker, client, token).await else { return Answer::hang_up() };
         let frame = Bytes::from([&(reply.len() as u32).to_be_bytes()[..], &reply].concat());
         Answer { memory: frame.len(), chunks: vec![frame], ..Answer::nothing() }
     }
 
-    /// Whether a handler may have that request now.
+    /// Returns true if the request may be passed to its handler, false if the authenticator must handle it.
     pub fn lets_pass(&self, call: &Call, now: Instant) -> bool {
         let (State::Known, Some(Session { renewed, .. })) = (&self.state, &self.session) else { return false };
         let end = call.client.session_end.get();
         match call.api {
-            // That handler refuses it, and the connection goes on.
+            // The session never expires, or it is too soon to re-authenticate. The ordinary handler rejects the
+            // handshake, and the connection stays open.
             Api::SaslHandshake => {
                 end.is_none() || renewed.is_some_and(|last| now.since(last) < limits::REAUTHENTICATION_PAUSE)
             }
@@ -128,37 +132,37 @@ impl Authenticator {
         }
     }
 
-    /// Answers a request that it does not let pass.
+    /// Handles a request for which `permits` returned false, normally a step of the SASL exchange.
     ///
     /// # Errors
-    /// If the client must not send this now.
+    /// If the request is not allowed in the current SASL state.
     pub async fn answer(&mut self, broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         let illegal = ErrorCode::IllegalSaslState.code();
         let answer = match (&mut self.state, call.api) {
             (State::Known | State::New { .. }, Api::SaslHandshake) => self.handshake(broker, call)?,
-            (State::Known, _) => return Err(self.refuse(broker, call, "its session has ended")),
+            (State::Known, _) => return Err(self.refuse(broker, call, "the SASL session has expired")),
             (State::New { has_versions: has_versions @ false }, Api::ApiVersions) => {
                 *has_versions = handlers::api_versions::is_understood(call);
                 handlers::api_versions::api_versions(broker, call)?
             }
             (State::Exchanging { .. }, Api::SaslAuthenticate) => self.authenticate(broker, call).await?,
             (State::Exchanging { .. }, Api::SaslHandshake) => {
-                self.refuse(broker, call, "it has sent a request instead of a token");
+                self.refuse(broker, call, "expected a SASL token but received another request");
                 call.answer(&SaslHandshakeResponse { error_code: illegal, ..Default::default() })?
             }
             (State::Exchanging { .. }, Api::ApiVersions) => {
-                self.refuse(broker, call, "it has sent a request instead of a token");
+                self.refuse(broker, call, "expected a SASL token but received another request");
                 call.answer(&ApiVersionsResponse { error_code: illegal, ..Default::default() })?
             }
-            (State::Failed, _) => return Err(HangUp::Unauthenticated("it has failed")),
-            _ => return Err(self.refuse(broker, call, "it has sent a request before it has authenticated")),
+            (State::Failed, _) => return Err(HangUp::Unauthenticated("authentication has already failed on this connection")),
+            _ => return Err(self.refuse(broker, call, "the client sent a request before authenticating")),
         };
         call.count(&answer);
         Ok(Answer { close: matches!(self.state, State::Failed), ..answer })
     }
 
     fn refuse(&mut self, broker: &Broker, call: &Call, reason: &'static str) -> HangUp {
-        // One that is doomed has its line.
+        // An exchange in the `Failing` state has already been audited.
         if !matches!(
             std::mem::replace(&mut self.state, State::Failed),
             State::Exchanging { exchange: Exchange::Doomed(_), .. }
@@ -178,7 +182,7 @@ impl Authenticator {
                 ErrorCode::None
             }
             None => {
-                self.refuse(broker, call, "its mechanism is not enabled");
+                self.refuse(broker, call, "the requested SASL mechanism is not enabled");
                 ErrorCode::UnsupportedSaslMechanism
             }
         };
@@ -206,7 +210,7 @@ impl Authenticator {
     async fn step(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Reply {
         let State::Exchanging { mechanism, exchange, is_raw } = std::mem::replace(&mut self.state, State::Failed)
         else {
-            unreachable!("a token is taken in an exchange")
+            unreachable!("SASL tokens are only processed during an exchange")
         };
         let (io, was_doomed) = (broker.io(), matches!(exchange, Exchange::Doomed(_)));
         let (step, exchange) = {
@@ -241,14 +245,16 @@ impl Authenticator {
             self.state = State::Known;
         }
         let end = io.now() + sasl(client).failure_delay;
-        // Who was turned out of the lobby still counts as a connection.
+        // End the delay early if the handshake slot is revoked, because an evicted connection still counts against the
+        // connection limit.
         while io.now() < end && self.seat.as_ref().is_none_or(Seat::is_held) {
             io.sleep_until(end.min(io.now() + limits::LOBBY_INTERVAL)).await;
         }
         Err(failure.message)
     }
 
-    /// Gives how long it lasts.
+    /// Starts a session for `identity` and returns its lifetime (`None` if unlimited). Fails if a re-authentication
+    /// changes the user or the mechanism.
     fn begin_session(
         &mut self,
         broker: &Broker,
@@ -266,12 +272,12 @@ impl Authenticator {
                     client.user(),
                     identity.user
                 );
-                return refused(message, "it has come again as another");
+                return refused(message, "the client re-authenticated as a different user");
             }
             if mechanism != before.mechanism {
                 return refused(
                     "Cannot change the SASL mechanism during re-authentication".to_owned(),
-                    "it has come again by another mechanism",
+                    "the client re-authenticated with a different SASL mechanism",
                 );
             }
         }
@@ -290,7 +296,7 @@ impl Authenticator {
 }
 
 fn sasl(client: &Client) -> &Sasl {
-    client.listener.sasl.as_ref().expect("only a listener with SASL has authenticators")
+    client.listener.sasl.as_ref().expect("authenticators exist only on SASL listeners")
 }
 
 fn note_failure(broker: &Broker, client: &Client, mechanism: &str, user: Option<&str>, reason: &str) {

@@ -1,7 +1,8 @@
-//! Who may do what: Kafka's StandardAuthorizer over the ACLs of the metadata.
+//! ACL evaluation with the semantics of Kafka's StandardAuthorizer, using the ACLs in the cluster metadata.
 //!
-//! Without `authorizer.class.name` everything is allowed, and there are no ACLs to ask. The invariant: an ACL that was
-//! accepted is obeyed from the moment its answer left, on every core. It does not know how clients authenticate.
+//! Without `authorizer.class.name` there are no ACLs and everything is allowed. Invariant: every core enforces an
+//! accepted ACL by the time the response that confirms it is sent. This module is independent of how clients
+//! authenticate.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::security::principal::super_users;
 
 pub use engine::metadata::acls::Operation;
 
-/// What is protected.
+/// A resource that ACLs can protect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource<'a> {
     /// A topic, by name.
@@ -55,7 +56,7 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// The error of who is turned away.
+    /// Returns the error code for denied access to this type of resource.
     pub fn error(self) -> ErrorCode {
         match self {
             Resource::Topic(_) => ErrorCode::TopicAuthorizationFailed,
@@ -66,7 +67,7 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// What can be done to it at all (`AclEntry.supportedOperations`).
+    /// Returns the operations that apply to this type of resource (Kafka's `AclEntry.supportedOperations`).
     pub(crate) fn operations(self) -> &'static [Operation] {
         use Operation as O;
         match self {
@@ -90,7 +91,7 @@ impl<'a> Resource<'a> {
     }
 }
 
-/// The sentence that goes with an error of [`Resource::error`].
+/// Returns Kafka's error message for a code returned by [`Resource::error`].
 pub fn sentence(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::TopicAuthorizationFailed => "Topic authorization failed.",
@@ -100,7 +101,7 @@ pub fn sentence(error: ErrorCode) -> &'static str {
     }
 }
 
-/// How the ACLs are used. The same on all cores.
+/// The authorization policy: the super users, and the default for resources without ACLs. Identical on all cores.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Authorizer {
     super_users: BTreeSet<String>,
@@ -108,7 +109,7 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// The authorizer of the configs; `None` if there is none.
+    /// Creates the authorizer from the broker configs. Returns `None` if `authorizer.class.name` is unset or empty.
     pub fn new(values: &BrokerValues<'_>) -> Option<Authorizer> {
         values.text("authorizer.class.name").filter(|name| !name.is_empty())?;
         Some(Authorizer {
@@ -132,7 +133,7 @@ impl Authorizer {
             || match acls.decide(subject, resource.kind(), resource.name(), operation) {
                 Decision::Allowed => true,
                 Decision::Denied | Decision::NoRule => false,
-                // Another user's token makes one that user, and so needs an ACL of its own.
+                // A delegation token lets its holder act as the owner, so access always needs an explicit ACL.
                 Decision::NoAcl => {
                     self.allows_without_acl && !matches!(resource, Resource::User(_) | Resource::DelegationToken(_))
                 }
@@ -140,24 +141,28 @@ impl Authorizer {
     }
 }
 
-/// What was allowed of late on one core: producers and consumers ask for the same again and again.
+/// Per-core cache of recently allowed topic operations. Producers and consumers repeat the same checks on every
+/// request.
 ///
-/// Each decision has a set of [`WAYS`] places, where it takes that of the oldest. It holds for the metadata that it was made by, and no other.
+/// The cache is set-associative with [`WAYS`] entries per set, and a new entry replaces the oldest in its set. An entry
+/// is valid only for the metadata image it was computed from.
 #[derive(Default)]
 pub struct Decisions(Vec<[Allowed; WAYS]>);
 
-/// With one place for each, an eighth of 500 decisions would drive each other out at every request.
+/// Entries per set of the authorization cache. In a direct-mapped cache, an eighth of 500 entries would evict each
+/// other on every request.
 const WAYS: usize = 4;
 
 #[derive(Default)]
 struct Allowed {
-    /// The offset of the image, the number of the client, and the operation.
+    /// The metadata image offset, the connection id and the operation. `None` for an unused entry.
     key: Option<(i64, u64, Operation)>,
     topic: String,
 }
 
 impl Decisions {
-    /// What `decide` says of a client and a topic by the image of that offset.
+    /// Returns whether `client` may perform `operation` on `topic` under the metadata image at `offset`. Calls `decide`
+    /// on a cache miss. Denials are not cached.
     pub fn allows(
         &mut self,
         offset: i64,
@@ -169,7 +174,7 @@ impl Decisions {
         if topic.len() > MAX_NAME_BYTES {
             return decide();
         }
-        // A core without an authorizer never comes here.
+        // Allocated on first use, so the cache costs nothing without an authorizer.
         self.0.resize_with(limits::DECISIONS / WAYS, Default::default);
         let mut key = Some((offset, client, operation));
         if planted!(DecisionOutlivesChange) {
@@ -224,17 +229,17 @@ mod tests {
     fn settings_are_read_as_kafka_reads_them() {
         assert_eq!(authorizer(&[]), None);
         let standard = ("authorizer.class.name", engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER);
-        let strict = authorizer(&[standard]).expect("an authorizer");
+        let strict = authorizer(&[standard]).expect("an authorizer is configured");
         assert!(!strict.allows_without_acl && strict.super_users.is_empty());
         let open = authorizer(&[
             standard,
             ("super.users", "User:admin; User:CN=a,O=b"),
             ("allow.everyone.if.no.acl.found", "true"),
         ]);
-        let open = open.expect("an authorizer");
+        let open = open.expect("an authorizer is configured");
         assert!(open.allows_without_acl);
         assert_eq!(open.super_users, ["User:admin", "User:CN=a,O=b"].map(str::to_owned).into());
         let unknown = BTreeMap::from([("authorizer.class.name".to_owned(), "com.example.Mine".to_owned())]);
-        Settings::new(1, unknown).expect_err("an authorizer that there is not must not be taken for one");
+        Settings::new(1, unknown).expect_err("an unknown authorizer class must be rejected");
     }
 }

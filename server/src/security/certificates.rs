@@ -6,19 +6,20 @@ use rcgen::{CertificateParams, KeyPair};
 
 use super::stores::Stores;
 
-/// The shortest shared secret, in bytes. Whoever connects can guess at it without asking again.
+/// Minimum length of the cluster secret in bytes. Anyone who can connect can attack the secret offline.
 const SECRET_BYTES: usize = 32;
-/// What stands before the seed of a key of Ed25519 in PKCS#8 (RFC 8410, 7).
+/// The PKCS#8 header that precedes the seed of an Ed25519 private key (RFC 8410, section 7).
 const ED25519_PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// Stores that all who know the secret have alike, and nobody else.
+/// Derives a key and a self-signed certificate from the cluster secret. Only nodes that know the secret get the same
+/// key.
 ///
 /// # Errors
-/// If it is too short.
+/// If the secret is too short.
 pub fn of_secret(secret: &[u8]) -> Result<Stores, String> {
     let secret = secret.trim_ascii();
     if secret.len() < SECRET_BYTES {
-        return Err(format!("it has fewer than {SECRET_BYTES} bytes; make one by `head -c 32 /dev/urandom | base64`"));
+        return Err(format!("the secret has fewer than {SECRET_BYTES} bytes; generate one with `head -c 32 /dev/urandom | base64`"));
     }
     let seed = Sha256.hmac(secret, b"Corelog: the key of all nodes");
     let key = KeyPair::try_from([&ED25519_PKCS8[..], &seed].concat()).map_err(failed)?;
@@ -30,5 +31,5 @@ pub fn of_secret(secret: &[u8]) -> Result<Stores, String> {
 }
 
 pub(crate) fn failed(error: rcgen::Error) -> String {
-    format!("no certificate can be made: {error}")
+    format!("cannot generate a certificate: {error}")
 }

@@ -1,6 +1,7 @@
-//! Administrative changes: each that a client asks for goes through here, and so into the audit.
+//! Auditing of administrative changes. Every change that a client requests passes through this module.
 //!
-//! The invariant: a line has what was asked for and what came of it, and never a password, a key, or a config that may be one.
+//! Invariant: an audit entry holds the requested change and its result, but never a password, a key, or a config value
+//! that could be one.
 
 use std::fmt::Display;
 use std::iter::once;
@@ -18,8 +19,9 @@ use crate::limits::{AUDIT_LINES_OF_REQUEST, AUDIT_REFUSED_ITEMS};
 use crate::security::access::is_held_by_acls;
 use crate::security::audit::{Event, listed};
 
-/// Has this core know all ACLs that were committed when the call came, or notes that it does not. The controller asks no ACLs: by those
-/// of a node that lags, a user whose rights were taken could give them back to herself.
+/// Checks with the controller that this core has all ACLs committed before the request arrived, and sets
+/// `has_stale_acls` otherwise. The controller does not check ACLs itself, so users could otherwise restore their
+/// revoked permissions through a lagging node.
 pub async fn catch_up(broker: &Broker, call: &Call) {
     if broker.config.node.cluster.is_some() && is_held_by_acls(broker, call) {
         let is_abreast = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
@@ -30,11 +32,13 @@ pub async fn catch_up(broker: &Broker, call: &Call) {
     }
 }
 
-/// Asks the controller for the client of a call; `None` if the node stops.
+/// Sends a client's change request to the controller and audits the result. Rejects the request if this node's ACLs are
+/// stale. Returns `None` if the node is stopping.
 pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
     let what = broker.audit.is_on().then(|| listed(items(&request), AUDIT_LINES_OF_REQUEST));
     let reply = if call.has_stale_acls.get() {
-        let why = "This node does not know the newest ACLs: is a majority of the quorum up? Nothing was changed.";
+        let why = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a \
+             majority of the controllers is running.";
         Some(request.refused(&Refusal::new(ErrorCode::RequestTimedOut, why)))
     } else {
         broker.core.controller(request).await
@@ -45,15 +49,16 @@ pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Op
     reply
 }
 
-/// Notes a change that is not the controller's matter: each item with the code that it is answered with. Only items that
-/// get into a line are written out: a request may have a million, each with a long name.
+/// Audits a change that does not go through the controller. `items` pairs each affected item with its response error
+/// code. Only the items that fit in the audit lines are formatted, because a request may have a million with long
+/// names.
 pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl Display, i16)>) {
     if broker.audit.is_on() {
         let mut errors = Vec::new();
         let items = items
             .into_iter()
             .map(|(item, code)| (item, ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError)));
-        // What is denied has its line, of a kind that anybody can flood.
+        // Denials have already been audited, under an event type that any client can flood.
         let items = items.filter(|(_, error)| !error.name().ends_with("AUTHORIZATION_FAILED")).map(|(item, error)| {
             errors.push(error);
             item
@@ -63,9 +68,9 @@ pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl 
     }
 }
 
-/// A line for each list, all with the request's results in the order of its answer.
+/// Writes one audit line per list of items. Each line carries the results of the whole request, in response order.
 fn write(broker: &Broker, call: &Call, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
-    // What has timed out may still be done.
+    // A change that timed out may still take effect.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
     let event = match call.api {
         _ if !may_be_done || call.has_stale_acls.get() => Event::Refused,
@@ -73,7 +78,7 @@ fn write(broker: &Broker, call: &Call, mut lists: Vec<Vec<String>>, mut errors: 
         _ => Event::Change,
     };
     if event == Event::Refused {
-        // Anybody can have such lines written, and so they are short.
+        // Any client can trigger these lines, so keep them short.
         lists.truncate(1);
         lists.iter_mut().for_each(|list| list.truncate(AUDIT_REFUSED_ITEMS));
         errors.truncate(AUDIT_REFUSED_ITEMS);
@@ -92,7 +97,7 @@ fn write(broker: &Broker, call: &Call, mut lists: Vec<Vec<String>>, mut errors: 
     }
 }
 
-/// What a request changes; nothing if it only asks whether it could.
+/// Describes each change in `request` for the audit log. Yields nothing for a `validate_only` request.
 fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
     use ControllerRequest as R;
     match request {
@@ -152,7 +157,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::Tend
         | R::Introduce(_)
         | R::BeginScram { .. }
-        | R::DescribeQuorum => unreachable!("that is no change that a client asks for"),
+        | R::DescribeQuorum => unreachable!("only changes requested by clients are audited"),
     }
 }
 
@@ -197,7 +202,7 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
         | R::Pending(_)
         | R::AlterPartitions(_)
         | R::DescribeQuorum(_) => {
-            unreachable!("that answers no change that a client asks for")
+            unreachable!("only replies to changes requested by clients are audited")
         }
     }
 }

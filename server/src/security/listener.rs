@@ -1,4 +1,4 @@
-//! A listener: where it is, and how its clients show who they are.
+//! A client listener: its address, security protocol and authentication settings.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
@@ -16,24 +16,24 @@ use crate::limits;
 /// Kafka's security protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// Nothing is hidden, and nobody is known.
+    /// No encryption and no authentication.
     Plaintext,
-    /// TLS; a client is known by its certificate, if it shows one.
+    /// TLS. A client that presents a certificate is authenticated by it.
     Ssl,
-    /// A client is known by SASL, and nothing is hidden.
+    /// SASL authentication without encryption.
     SaslPlaintext,
-    /// SASL under TLS.
+    /// SASL authentication over TLS.
     SaslSsl,
 }
 
 impl Protocol {
-    /// That of a name.
+    /// Parses a protocol name, ignoring case.
     pub fn named(name: &str) -> Option<Protocol> {
         let all = [Protocol::Plaintext, Protocol::Ssl, Protocol::SaslPlaintext, Protocol::SaslSsl];
         all.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name.trim()))
     }
 
-    /// Kafka's name.
+    /// Returns the protocol's name in Kafka, such as `SASL_SSL`.
     pub fn name(self) -> &'static str {
         match self {
             Protocol::Plaintext => "PLAINTEXT",
@@ -43,44 +43,45 @@ impl Protocol {
         }
     }
 
-    /// Whether its connections begin with a handshake of TLS.
+    /// Returns true if the protocol uses TLS.
     pub fn has_tls(self) -> bool {
         matches!(self, Protocol::Ssl | Protocol::SaslSsl)
     }
 
-    /// Whether its clients authenticate by SASL.
+    /// Returns true if the protocol authenticates clients with SASL.
     pub fn has_sasl(self) -> bool {
         matches!(self, Protocol::SaslPlaintext | Protocol::SaslSsl)
     }
 }
 
-/// What flags, or `listeners` and its like, say of a listener.
+/// A listener's configuration, from the flags or from `listeners` and related configs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerConfig {
-    /// Its name, and what clients are told; port 0 for the one that is listened on.
+    /// The listener's name and advertised address. Port 0 means the port that is actually bound.
     pub advertised: Endpoint,
-    /// Where to listen; port 0 takes a free one.
+    /// The address to bind; port 0 picks a free port.
     pub address: SocketAddr,
-    /// What is spoken there.
+    /// The listener's security protocol.
     pub protocol: Protocol,
-    /// What its clients take this node for.
+    /// Whether this is a broker listener or a controller listener.
     pub endpoint_type: EndpointType,
 }
 
 impl ListenerConfig {
-    /// One for a broker's clients, which has its protocol's name.
+    /// Creates a broker listener that is named after its protocol and advertises `address`.
     pub fn new(protocol: Protocol, address: SocketAddr) -> ListenerConfig {
         let advertised =
             Endpoint { listener: protocol.name().to_owned(), host: address.ip().to_string(), port: address.port() };
         ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Broker }
     }
 
-    /// In capitals.
+    /// Returns the listener's name, in upper case.
     pub fn name(&self) -> &str {
         &self.advertised.listener
     }
 
-    /// What it asks of clients under TLS. As with Kafka, one with SASL asks for certificates only if that is set for it alone (KIP-684).
+    /// Returns the client certificate policy (`ssl.client.auth`). As in Kafka, a SASL listener honours only the
+    /// listener-prefixed config (KIP-684).
     pub fn peers(&self, configs: &Configs) -> Peers {
         let scope = Scope::of(self.name(), configs);
         match if self.protocol.has_sasl() { scope.own() } else { scope }.text("ssl.client.auth") {
@@ -91,29 +92,29 @@ impl ListenerConfig {
     }
 }
 
-/// A listener that is ready to serve. All cores share it.
+/// A listener with its TLS and SASL state loaded. Shared by all cores.
 pub struct Listener {
-    /// What it is.
+    /// The listener's name, addresses and protocol.
     pub config: ListenerConfig,
-    /// `Some` if its protocol has it.
+    /// The TLS state, if the protocol uses TLS.
     pub tls: Option<Tls>,
-    /// Likewise.
+    /// The SASL settings, if the protocol uses SASL.
     pub sasl: Option<Sasl>,
-    /// How long a new connection may take until its client is known.
+    /// Time allowed for a new connection to authenticate (`socket.connection.setup.timeout.ms`).
     pub patience: Duration,
-    /// Its connections on all cores.
+    /// Number of open connections on this listener, across all cores.
     pub connections: AtomicUsize,
     rules: Rules,
 }
 
 impl Listener {
-    /// It reads files.
+    /// Builds the listener from its configs. Does blocking file I/O.
     ///
     /// # Errors
-    /// What is wrong with its configs, and the remedy.
+    /// A message that describes the invalid config and how to fix it.
     pub fn new(config: ListenerConfig, configs: &Configs) -> Result<Listener, String> {
         let scope = Scope::of(config.name(), configs);
-        let of_listener = |why| format!("The listener {} cannot serve: {why}", config.name());
+        let of_listener = |why| format!("Cannot configure the listener {}: {why}", config.name());
         let tls = config.protocol.has_tls().then(|| Tls::new(config.name(), config.peers(configs), configs));
         let rules = Rules::parse(scope.text("ssl.principal.mapping.rules").unwrap_or("DEFAULT"));
         Ok(Listener {
@@ -126,26 +127,27 @@ impl Listener {
         })
     }
 
-    /// The user whose certificates these are, which TLS has believed; `None` without any, or if SASL is to tell.
+    /// Maps a certificate chain that TLS has verified to a user name. Returns `None` if the chain is empty or SASL
+    /// determines the user.
     ///
     /// # Errors
-    /// Why the client is not served.
+    /// If the chain is too large, or the certificate has expired or matches no mapping rule.
     pub fn user_of(&self, chain: &[CertificateDer<'_>], now_ms: i64) -> Result<Option<String>, String> {
         let Some(own) = chain.first() else { return Ok(None) };
-        // The session keeps them all, also those that prove nothing.
+        // The TLS session retains the whole chain, including certificates that were not needed to verify it.
         if chain.len() > limits::CERTIFICATES
             || chain.iter().map(|it| it.len()).sum::<usize>() > limits::CERTIFICATES_BYTES
         {
-            return Err("its chain of certificates is too long".to_owned());
+            return Err("the client's certificate chain is too long".to_owned());
         }
         let Names { subject, expiry_s, .. } = Names::of(own)?;
-        // A session that is resumed shows a certificate that was believed hours ago.
+        // A resumed session carries a certificate that may have been verified hours ago.
         if expiry_s < now_ms / 1000 {
             return Err(format!("the certificate of {subject} has expired"));
         }
         if self.sasl.is_some() {
             return Ok(None);
         }
-        self.rules.user(&subject).map(Some).ok_or(format!("no rule of ssl.principal.mapping.rules names {subject}"))
+        self.rules.user(&subject).map(Some).ok_or(format!("no rule in ssl.principal.mapping.rules maps {subject} to a user"))
     }
 }

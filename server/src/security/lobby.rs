@@ -1,10 +1,15 @@
-//! The connections of a core whose clients are not known yet.
+//! Admission control for a core's unauthenticated connections.
 //!
-//! A handshake of TLS or an exchange of SASL holds memory for as long as a stranger likes, and so needs a seat. The invariant: no more
-//! are under way than there are seats, none beyond its deadline, and strangers keep nobody out. An address with many seats gives them
-//! up to one with few at once; otherwise the oldest gives way after [`limits::SEAT_GRACE`]. Of those who wait the newest is first: in a
-//! flood the others have mostly given up. Together they have no more than half of the core's connections, and their hellos a third
-//! of its time.
+//! A TLS handshake or SASL exchange holds memory for as long as the peer drags it out, so each needs one of a limited
+//! number of handshake slots. When all are taken, an address with many slots loses one immediately to an address with
+//! few. Otherwise the oldest handshake of the busiest address is evicted after [`limits::HANDSHAKE_SLOT_GRACE`].
+//! Waiting connections are served newest first, because in a flood the older ones have usually timed out.
+//!
+//! Invariants:
+//! - No handshake runs without a slot or past its deadline.
+//! - Unauthenticated peers cannot lock other clients out.
+//! - Unauthenticated connections use at most half of the core's connection limit, and TLS key exchange at most a third
+//!   of its time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,21 +23,21 @@ use futures_lite::future;
 
 use crate::limits;
 
-/// See the module.
+/// The handshake slots of one core, and the queue of connections waiting for a slot.
 pub struct Lobby {
     io: Io,
-    /// By memory.
+    /// Maximum number of slots that the core's memory allows.
     most_seats: usize,
-    /// By that, and by the connections that there may be.
+    /// Current number of slots: `max_slots`, further capped by the connection limit.
     seats: Cell<usize>,
-    /// By address, and by the number of their coming.
+    /// The connections that hold a slot, by address and then in order of admission.
     seated: RefCell<BTreeMap<IpAddr, BTreeMap<u64, Stranger>>>,
     taken: Cell<usize>,
-    /// The oldest first.
+    /// The connections waiting for a slot, oldest first.
     waiting: RefCell<VecDeque<(Stranger, Sender<Seat>)>>,
     next: Cell<u64>,
     changed: Bell,
-    /// Of the core's time, for answering hellos of TLS.
+    /// The share of the core's CPU time for processing TLS ClientHello messages.
     pub ration: Ration,
 }
 
@@ -43,7 +48,7 @@ struct Stranger {
     seated_at: Instant,
 }
 
-/// A place in the lobby, until it is dropped.
+/// Permission for one connection to authenticate. The slot is released on drop.
 pub struct Seat {
     lobby: Rc<Lobby>,
     address: IpAddr,
@@ -51,7 +56,7 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Whether it was not taken away.
+    /// Returns true unless the slot has been revoked by eviction or timeout.
     pub fn is_held(&self) -> bool {
         self.lobby.seated.borrow().get(&self.address).is_some_and(|seats| seats.contains_key(&self.number))
     }
@@ -65,7 +70,7 @@ impl Drop for Seat {
 }
 
 impl Lobby {
-    /// That of a core with so much memory.
+    /// Creates the slot pool for a core with `memory_bytes` of memory.
     pub fn new(io: &Io, memory_bytes: u64) -> Rc<Lobby> {
         let (seats, seated, taken, waiting, next, changed) = Default::default();
         Rc::new(Lobby {
@@ -81,8 +86,8 @@ impl Lobby {
         })
     }
 
-    /// A seat, or `None` if there is none before `deadline`. The stream is shut down if its seat is needed, or still held then.
-    /// The core may have so many `connections`.
+    /// Waits for a handshake slot. Returns `None` if `deadline` passes or the queue overflows first. The stream is shut
+    /// down if its slot is evicted or still held at `deadline`. `connections` is the core's connection limit.
     pub async fn enter(
         self: &Rc<Self>,
         stream: &Stream,
@@ -107,7 +112,7 @@ impl Lobby {
         seat.await
     }
 
-    /// Seats those who wait, and ends what is overdue, for ever.
+    /// Task that grants slots to waiting connections and closes those past their deadline. Never returns.
     pub async fn keep(self: Rc<Self>) {
         let mut next_look = self.io.now();
         loop {
@@ -117,7 +122,7 @@ impl Lobby {
             }
             let newest = || self.waiting.borrow().back().map(|(stranger, _)| stranger.address);
             while newest().is_some_and(|address| self.make_room_for(address)) {
-                let (stranger, sender) = self.waiting.borrow_mut().pop_back().expect("one waits");
+                let (stranger, sender) = self.waiting.borrow_mut().pop_back().expect("the wait queue is not empty");
                 sender.send(self.seat(stranger));
                 self.io.yield_now().await;
             }
@@ -130,7 +135,7 @@ impl Lobby {
     }
 
     fn seat(self: &Rc<Self>, stranger: Stranger) -> Seat {
-        assert!(self.taken.get() < self.most_seats, "room was made");
+        assert!(self.taken.get() < self.most_seats, "a handshake slot is free");
         let (address, number) = (stranger.address, self.next.replace(self.next.get() + 1));
         self.seated
             .borrow_mut()
@@ -143,7 +148,7 @@ impl Lobby {
         Seat { lobby: self.clone(), address, number }
     }
 
-    /// Whether there is a seat for that address now.
+    /// Returns true if a slot is available for `address`, evicting another connection if the policy allows it.
     fn make_room_for(&self, address: IpAddr) -> bool {
         if self.taken.get() < self.seats.get() {
             return true;
@@ -151,7 +156,7 @@ impl Lobby {
         let seated = self.seated.borrow();
         let oldest = seated.values().filter_map(|of_address| Some((of_address.len(), of_address.first_key_value()?)));
         let (held, (number, stranger)) =
-            oldest.max_by_key(|(held, (number, _))| (*held, std::cmp::Reverse(**number))).expect("seats are taken");
+            oldest.max_by_key(|(held, (number, _))| (*held, std::cmp::Reverse(**number))).expect("a full pool has at least one slot holder");
         let is_greedy = held > seated.get(&address).map_or(0, BTreeMap::len) + limits::SEATS_OF_ANY_ADDRESS;
         let gives_way = is_greedy || self.io.now().since(stranger.seated_at) >= limits::SEAT_GRACE;
         let (address, number) = (stranger.address, *number);
@@ -173,7 +178,7 @@ impl Lobby {
     }
 
     fn turn_out(&self, address: IpAddr, number: u64) {
-        self.free(address, number).expect("it is seated").stream.shutdown();
+        self.free(address, number).expect("the evicted connection holds a slot").stream.shutdown();
         self.io.stats().connections.refused.slow.add(1);
     }
 

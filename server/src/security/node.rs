@@ -1,7 +1,7 @@
-//! All that a node shows and believes, put together at its start.
+//! Assembles and validates a node's security state at startup.
 //!
-//! The invariant: without `--insecure` nothing beyond this machine reaches a node unless it is under TLS, and has shown who it is or is
-//! held by ACLs. That is judged here, in one place, by what has been built.
+//! Invariant: without `--insecure`, every non-loopback listener uses TLS, and its clients are either authenticated or
+//! restricted by ACLs. This is checked only here, on the fully built listeners.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,73 +24,73 @@ use super::stores::{self, Stores, read_file, read_text};
 use super::tls::{self, Peers, Tls};
 use super::tokens::TokenKey;
 
-/// The name under which the port of the metrics has configs of its own.
+/// The listener name used in config prefixes for the metrics endpoint.
 pub const METRICS_LISTENER: &str = "METRICS";
 
-/// The shortest token or password of the metrics, in bytes: nothing there slows down who guesses.
+/// Minimum length of the metrics token or password in bytes. The endpoint does not slow down guessing.
 const METRICS_SECRET_BYTES: usize = 16;
 
-/// So begin the configs of security that a listener may have of its own.
+/// Prefixes of the security configs that can be set per listener.
 const OF_A_LISTENER: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
 
-/// Those of them that a mechanism of a listener cannot have of its own.
+/// Prefixes of the per-listener configs that cannot also be set per SASL mechanism.
 const NOT_OF_A_MECHANISM: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
 
-/// The other configs that a listener may have of its own.
+/// The connection limits that can be set per listener.
 const BOUNDS_OF_A_LISTENER: [&str; 3] =
     ["max.connections", "max.connection.creation.rate", "socket.connection.setup.timeout.ms"];
 
-/// And those that hold for all.
+/// Prefixes of the security configs that always apply to the whole node.
 const OF_THE_NODE: [&str; 5] = ["authorizer.", "super.users", "allow.everyone.", "delegation.", "listener.security."];
 
-/// What flags say of security, and Kafka has no names for.
+/// The security flags that have no Kafka config equivalent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SecurityConfig {
-    /// `--insecure`.
+    /// Whether unprotected non-loopback listeners are allowed (`--insecure`).
     pub is_insecure: bool,
-    /// `--cluster-secret`.
+    /// File with the secret that nodes authenticate each other with (`--cluster-secret`).
     pub cluster_secret: Option<PathBuf>,
-    /// Whether Kafka's configs ask for TLS or SASL between nodes.
+    /// Whether the `server.properties` file configures TLS or SASL between nodes.
     pub wants_secure_nodes: bool,
-    /// `--scram-users`.
+    /// File with the initial SCRAM users (`--scram-users`).
     pub scram_users: Option<PathBuf>,
-    /// `--metrics-auth`.
+    /// File with the credentials for the metrics endpoint (`--metrics-auth`).
     pub metrics_auth: Option<PathBuf>,
 }
 
-/// See the module. All cores share it.
+/// A node's listeners, keys and other security state. Shared by all cores.
 #[derive(Default)]
 pub struct Security {
-    /// Those of clients; a broker's first.
+    /// The client listeners, broker listeners first.
     pub listeners: Vec<Arc<Listener>>,
-    /// `None` if there are no delegation tokens.
+    /// The key that signs delegation tokens; `None` if they are disabled.
     pub token_key: Option<TokenKey>,
-    /// Names and passwords for SCRAM, if the cluster has no user yet.
+    /// Names and passwords of the SCRAM users to create if the cluster has none.
     pub first_users: Vec<(String, String)>,
-    /// What guards the metrics.
+    /// Authentication for the metrics endpoint; `None` if it is open.
     pub metrics: Option<MetricsGuard>,
-    /// That of the ports of nodes and metrics. Each core has another.
+    /// The audit handle of the inter-node and metrics listeners. Each core forks its own from it.
     pub audit: Arc<Audit>,
-    /// Towards other nodes, if that is by certificates of files.
+    /// TLS for inter-node connections, if they use configured certificates rather than the cluster secret.
     of_nodes: Option<Tls>,
-    /// What the node was started with.
+    /// The static configs that the node was started with.
     configs: Configs,
 }
 
-/// What guards the metrics.
+/// The TLS and HTTP authentication settings of the metrics endpoint.
 pub struct MetricsGuard {
-    /// `None` if the node has no certificate.
+    /// TLS for the endpoint; `None` if the node has no certificate.
     pub tls: Option<Tls>,
     scheme: &'static str,
-    /// Of what follows the scheme.
+    /// SHA-256 of the expected credentials: the part of the Authorization header after the scheme.
     hash: Vec<u8>,
 }
 
 impl Security {
-    /// That of a node's listeners. It reads files.
+    /// Builds and validates the security state for `listeners`. Does blocking file I/O.
     ///
     /// # Errors
-    /// What is wrong, and the remedy.
+    /// A message that describes the problem and how to fix it.
     pub fn new(listeners: &[ListenerConfig], configs: &Configs, flags: &SecurityConfig) -> Result<Security, String> {
         check_prefixes(listeners, configs)?;
         let listeners = listeners.iter().map(|config| Listener::new(config.clone(), configs).map(Arc::new));
@@ -107,13 +107,13 @@ impl Security {
                 .as_deref()
                 .map(|path| MetricsGuard::new(path, configs))
                 .transpose()
-                .map_err(|why| format!("The metrics cannot be guarded: {why}"))?,
+                .map_err(|why| format!("Cannot set up --metrics-auth: {why}"))?,
             configs: configs.clone(),
             ..Security::default()
         };
         if flags.scram_users.is_some() && !security.has_scram() && !security.listeners.is_empty() {
             return Err(
-                "--scram-users keeps nobody out without a listener that asks for them; listen on SASL_SSL://HOST:PORT."
+                "--scram-users has no effect because no listener uses SCRAM; listen on SASL_SSL://HOST:PORT."
                     .to_owned(),
             );
         }
@@ -125,23 +125,25 @@ impl Security {
         let mut with_tls = security.listeners.iter().filter(|it| it.tls.is_some()).peekable();
         if all.text("ssl.client.auth") == Some("required") && with_tls.peek().is_some() && with_tls.all(asks_nobody) {
             tracing::warn!(
-                "no client is asked for a certificate; with SASL that needs listener.name.NAME.ssl.client.auth=required"
+                "ssl.client.auth=required has no effect: no client is asked for a certificate. For a SASL \
+                 listener, set listener.name.NAME.ssl.client.auth=required"
             );
         }
         for listener in &security.listeners {
             match check_exposure(listener, configs) {
                 Err(danger) if flags.is_insecure => tracing::warn!("--insecure: {danger}"),
-                Err(danger) => return Err(format!("{danger}, or accept that with --insecure")),
+                Err(danger) => return Err(format!("{danger}, or accept the risk with --insecure")),
                 Ok(()) => {}
             }
         }
         Ok(security)
     }
 
-    /// Says how the node knows other nodes: by the secret, or by its certificate if that is a node's, or not at all.
+    /// Sets up authentication between nodes: with the cluster secret if given, otherwise with a node certificate if
+    /// there is one, otherwise none.
     ///
     /// # Errors
-    /// What is wrong, and the remedy.
+    /// If the credentials are invalid, or if they are required but missing.
     pub fn join(&mut self, cluster: &ClusterConfig, flags: &SecurityConfig) -> Result<(), String> {
         if let Some(path) = &flags.cluster_secret {
             let stores = read_file(path).and_then(|secret| certificates::of_secret(&secret));
@@ -150,7 +152,7 @@ impl Security {
                 .map_err(|why| format!("--cluster-secret: {why}"));
         }
         let (scope, of_nodes) =
-            (Scope::of(CLUSTER_LISTENER, &self.configs), |why| format!("This node cannot meet others: {why}"));
+            (Scope::of(CLUSTER_LISTENER, &self.configs), |why| format!("Cannot set up TLS between nodes: {why}"));
         let has_own = scope.own().level_with(&["ssl.keystore.location", "ssl.keystore.key"]).is_some();
         if has_own || Stores::read(&scope).map_err(of_nodes)?.chain().is_ok_and(|chain| trust::is_of_node(&chain[0])) {
             self.of_nodes =
@@ -158,60 +160,64 @@ impl Security {
             return Ok(());
         }
         let remedy = format!(
-            "Give all nodes the same --cluster-secret FILE, or --tls-ca and a --tls-cert with the DNS name {NODE_NAME}, as `corelog cert` makes it"
+            "Give all nodes the same --cluster-secret FILE, or use --tls-ca and a --tls-cert that includes \
+             the DNS name {NODE_NAME} (`corelog cert` creates one)"
         );
         match cluster.listen {
             _ if flags.wants_secure_nodes => Err(format!(
-                "The configs ask for TLS or SASL between nodes, which have a port and a protocol of their own here. {remedy}"
+                "The configuration requires TLS or SASL between nodes, but Corelog uses its own inter-node \
+                 protocol, which has no credentials configured. {remedy}"
             )),
             address if is_local(address) => Ok(()),
             address if flags.is_insecure => {
-                tracing::warn!("--insecure: anyone who reaches {address} is taken for a node. {remedy}");
+                tracing::warn!("--insecure: anyone who can reach {address} is trusted as a cluster node. {remedy}");
                 Ok(())
             }
             address => Err(format!(
-                "Anyone who reaches {address} would be taken for a node. {remedy}; or accept that with --insecure"
+                "Anyone who can reach {address} would be trusted as a cluster node. {remedy}; or accept the \
+                 risk with --insecure"
             )),
         }
     }
 
-    /// Whether the metrics may be served there.
+    /// Checks that it is safe to serve metrics on `address`.
     ///
     /// # Errors
-    /// The remedy.
+    /// If a non-loopback address is not protected by both authentication and TLS, unless `--insecure` is set.
     pub fn check_metrics(&self, address: SocketAddr, flags: &SecurityConfig) -> Result<(), String> {
         if is_local(address) || flags.is_insecure || self.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) {
             return Ok(());
         }
         Err(format!(
-            "Anyone who reaches {address} could read the metrics. Give --metrics-auth FILE and --tls-cert FILE, or accept that with --insecure"
+            "Anyone who can reach {address} could read the metrics. Set --metrics-auth FILE and --tls-cert \
+             FILE, or accept the risk with --insecure"
         ))
     }
 
-    /// Whether any client is known by anything.
+    /// Returns true if any client listener uses TLS or SASL.
     pub fn has_secured_listener(&self) -> bool {
         self.listeners.iter().any(|listener| listener.tls.is_some() || listener.sasl.is_some())
     }
 
-    /// Whether any may show a password by SCRAM.
+    /// Returns true if any listener enables a SCRAM mechanism.
     pub fn has_scram(&self) -> bool {
         self.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram())
     }
 
-    /// All that has stores which may change.
+    /// Returns every reloadable TLS context: client listeners, inter-node and metrics.
     pub fn all_tls(&self) -> impl Iterator<Item = &Tls> {
         let of_metrics = self.metrics.iter().flat_map(|guard| &guard.tls);
         self.listeners.iter().flat_map(|listener| &listener.tls).chain(&self.of_nodes).chain(of_metrics)
     }
 
-    /// What the node was started with, under the stores that were set for its listeners while it runs.
+    /// Returns the static configs, overlaid with the dynamically configured keystores and truststores.
     pub fn configs_in_force(&self, values: &BrokerValues<'_>) -> Configs {
         let mut configs = self.configs.clone();
         configs.extend(values.all_set().into_iter().filter(|(name, _)| is_of_stores(name)));
         configs
     }
 
-    /// The same with a change: `None` takes what was set back.
+    /// Applies one dynamic config change to `configs`. A `value` of `None` restores the static value.
     pub fn change(&self, configs: &mut Configs, name: &str, value: Option<&str>) {
         match value.or_else(|| self.configs.get(name).map(String::as_str)) {
             Some(value) => configs.insert(name.to_owned(), value.to_owned()),
@@ -220,30 +226,32 @@ impl Security {
     }
 }
 
-/// Whether the config of that name says what a listener's stores are. Not those towards other nodes: a node needs them before it has the metadata.
+/// Returns true if `name` is a listener's keystore or truststore config that can change dynamically. The inter-node
+/// stores cannot, because a node needs them to fetch the metadata.
 pub fn is_of_stores(name: &str) -> bool {
     broker_configs::of_listener(name).is_some_and(|name| stores::CONFIGS.contains(&name))
         && !name.starts_with(&prefix_of(CLUSTER_LISTENER))
         && !is_of_mechanism(name)
 }
 
-/// Whether the config of that name is set for one mechanism of one listener.
+/// Returns true if config `name` is prefixed with both a listener and a SASL mechanism.
 fn is_of_mechanism(name: &str) -> bool {
     let prefix = broker_configs::of_listener(name).and_then(|meant| name.strip_suffix(meant)).unwrap_or_default();
     prefix.matches('.').count() > prefix_of("").matches('.').count()
 }
 
-/// Whether the config of that name has a say in who is let in, or in what that one may do.
+/// Returns true if config `name` affects authentication or authorization.
 pub fn is_of_security(name: &str) -> bool {
     let meant = broker_configs::of_listener(name).unwrap_or(name);
     OF_A_LISTENER.iter().chain(&OF_THE_NODE).any(|beginning| meant.starts_with(beginning))
 }
 
-/// What is set for one listener and would not act is refused: who has set it believes in it.
+/// Rejects or warns about listener-prefixed configs that would have no effect, since the operator presumably relies on
+/// them.
 fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(), String> {
     let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, METRICS_LISTENER]);
     let served: Vec<String> = served.map(prefix_of).collect();
-    // One file may be that of nodes with different roles.
+    // Nodes with different roles may share one configuration file.
     let mapped = configs.get("listener.security.protocol.map").into_iter().flat_map(|map| map.split(','));
     let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim())).chain(["controller"]);
     let of_others: Vec<String> = mapped.map(prefix_of).collect();
@@ -252,18 +260,19 @@ fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(),
         let is_of = |prefixes: &[String]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         match () {
             () if BOUNDS_OF_A_LISTENER.contains(&meant) && !is_of_mechanism(name) => {}
-            () if !is_of_security(name) => tracing::warn!("{name} has no effect: {meant} holds for all listeners"),
+            () if !is_of_security(name) => tracing::warn!("{name} has no effect: {meant} applies to all listeners and cannot be set per listener"),
             () if is_of_mechanism(name) && NOT_OF_A_MECHANISM.iter().any(|beginning| meant.starts_with(beginning)) => {
                 return Err(format!(
-                    "{name} has no effect: {meant} holds for all mechanisms of a listener; set it so."
+                    "{name} has no effect: {meant} applies to all mechanisms of a listener; remove the \
+                     mechanism from the name."
                 ));
             }
             () if OF_THE_NODE.iter().any(|beginning| meant.starts_with(beginning)) => {
-                return Err(format!("{name} has no effect: {meant} holds for all listeners; set it so."));
+                return Err(format!("{name} has no effect: {meant} applies to all listeners; remove the listener prefix."));
             }
             () if is_of(&served) => {}
             () if is_of(&of_others) => tracing::warn!("{name} has no effect: this node has no such listener"),
-            () => return Err(format!("{name} names no listener; begin it with one of {}", served.join(" "))),
+            () => return Err(format!("{name} refers to an unknown listener; the valid prefixes are {}", served.join(" "))),
         }
     }
     Ok(())
@@ -278,7 +287,8 @@ impl MetricsGuard {
         };
         if secret.len() < METRICS_SECRET_BYTES || secret.contains('\n') {
             return Err(format!(
-                "{} needs one line: a token, or USER:PASSWORD, of {METRICS_SECRET_BYTES} bytes or more",
+                "{} must contain one line with a token or USER:PASSWORD; the token or password must be \
+                 {METRICS_SECRET_BYTES} bytes or more",
                 path.display()
             ));
         }
@@ -287,12 +297,12 @@ impl MetricsGuard {
         Ok(MetricsGuard { tls, scheme, hash: Sha256.hash(sent.as_bytes()) })
     }
 
-    /// What a client is to say in its header Authorization.
+    /// Returns the HTTP authentication scheme: `Basic` or `Bearer`.
     pub fn scheme(&self) -> &'static str {
         self.scheme
     }
 
-    /// Whether this is the header of who may see them.
+    /// Returns true if the value of an Authorization header has the correct credentials.
     pub fn admits(&self, authorization: &str) -> bool {
         let (scheme, sent) = authorization.split_once(' ').unwrap_or_default();
         scheme.eq_ignore_ascii_case(self.scheme) && are_same(&Sha256.hash(sent.trim().as_bytes()), &self.hash)
@@ -311,26 +321,29 @@ fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> 
     let validator = listener.sasl.as_ref().and_then(|sasl| sasl.validator.as_ref());
     let (danger, remedy) = match (&listener.tls, &listener.sasl) {
         _ if validator.is_some_and(|validator| validator.jwks.is_exposed()) => {
-            ("anyone on the way to sasl.oauthbearer.jwks.endpoint.url sign tokens: it is not under TLS", "Take https")
+            ("a network attacker forge OAuth tokens, because sasl.oauthbearer.jwks.endpoint.url does not use TLS", "Use an https URL")
         }
         _ if is_local(config.address) => return Ok(()),
         (None, None) => (
-            "anyone who reaches this machine read and write everything: there is no encryption or authentication on it",
-            "Listen on 127.0.0.1, or on SSL://HOST:PORT with what `corelog cert` makes",
+            "anyone who can reach this machine read and write all data, because the listener has no \
+             encryption or authentication",
+            "Listen on 127.0.0.1, or on SSL://HOST:PORT with certificates from `corelog cert`",
         ),
         (None, Some(_)) => {
-            ("anyone on the way read records and credentials: there is no encryption on it", "Take SASL_SSL")
+            ("an eavesdropper read records and credentials, because the listener has no encryption", "Use SASL_SSL")
         }
         _ if knows_clients || is_held_by_acls && is_nobody_super => return Ok(()),
         _ => (
-            "anyone who reaches this machine read and write: it asks nobody who they are",
-            "Require certificates by --tls-ca FILE, or take SASL_SSL",
+            "anyone who can reach this machine read and write data, because the listener does not \
+             authenticate clients",
+            "Require client certificates with --tls-ca FILE, or use SASL_SSL",
         ),
     };
     Err(format!("Listening on {} lets {danger}. {remedy}", config.address))
 }
 
-/// Lines of `NAME=PASSWORD`; a password is all up to the end of its line.
+/// Reads a file of `NAME=PASSWORD` lines. A password extends to the end of its line. Empty lines and `#` comments are
+/// skipped.
 fn read_users(path: &Path) -> Result<Vec<(String, String)>, String> {
     let text = read_text(path)?;
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
@@ -339,7 +352,7 @@ fn read_users(path: &Path) -> Result<Vec<(String, String)>, String> {
             .split_once('=')
             .filter(|(name, password)| !name.trim().is_empty() && name.is_ascii() && !password.is_empty());
         let user = user.map(|(name, password)| (name.trim().to_owned(), password.to_owned()));
-        user.ok_or_else(|| format!("line {number} of {} is not NAME=PASSWORD, with a name of ASCII", path.display()))
+        user.ok_or_else(|| format!("line {number} of {} is not NAME=PASSWORD with an ASCII name", path.display()))
     };
     lines.map(user).collect()
 }

@@ -1,4 +1,4 @@
-//! Principals, and the way from the subject of a certificate to the name of a user (`ssl.principal.mapping.rules`, KIP-371).
+//! Principals, and the mapping from certificate subjects to user names (`ssl.principal.mapping.rules`, KIP-371).
 
 use std::fmt::Write;
 
@@ -7,31 +7,31 @@ use regex_automata::util::captures::Captures;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{AttributeTypeAndValue, X509Name};
 
-/// The one type of principal that authenticates.
+/// The principal type of all authenticated clients.
 pub const USER: &str = "User";
 
 /// The name of a user who has not authenticated.
 pub const ANONYMOUS: &str = "ANONYMOUS";
 
-/// `User:name`.
+/// Returns the principal `User:name` for a user name.
 pub fn principal_of(user: &str) -> String {
     format!("{USER}:{user}")
 }
 
-/// The name in that.
+/// Returns the name in a `User:name` principal.
 ///
 /// # Panics
-/// If the principal is no user.
+/// If the principal's type is not `User`.
 pub fn user_of(principal: &str) -> &str {
-    principal.strip_prefix(USER).and_then(|rest| rest.strip_prefix(':')).expect("only users authenticate")
+    principal.strip_prefix(USER).and_then(|rest| rest.strip_prefix(':')).expect("an authenticated principal starts with User:")
 }
 
-/// The principals in the value of `super.users`.
+/// Splits the semicolon-separated value of `super.users` into principals.
 pub fn super_users(list: Option<&str>) -> impl Iterator<Item = &str> {
     list.unwrap_or_default().split(';').map(str::trim).filter(|principal| !principal.is_empty())
 }
 
-/// The attributes that have a keyword in RFC 2253; Java writes all others by number, with their values in hex.
+/// The attribute OIDs that have a keyword in RFC 2253. Java prints all others as an OID with a hex value.
 const KEYWORDS: [(&str, &str); 9] = [
     ("2.5.4.3", "CN"),
     ("2.5.4.6", "C"),
@@ -44,7 +44,7 @@ const KEYWORDS: [(&str, &str); 9] = [
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// As Java's `X500Principal.getName`: ACLs that were written for Kafka have it so.
+/// Formats an X.500 name exactly like Java's `X500Principal.getName`, so that ACLs written for Kafka match.
 pub fn distinguished_name(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> =
         name.iter().map(|part| part.iter().map(attribute).collect::<Vec<_>>().join("+")).collect();
@@ -66,12 +66,12 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     };
     let head = format!("{}=#{:02x}{length}", keyword.unwrap_or(&number), value.tag().0);
     value.data.iter().fold(head, |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes all");
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
         text
     })
 }
 
-/// Older authorities write Latin-1 and UTF-16.
+/// Decodes an attribute value as text, including the Latin-1 and UTF-16 encodings that older CAs use.
 fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     match (value.tag(), value.data.as_chunks()) {
@@ -93,7 +93,7 @@ fn escaped(text: &str) -> String {
     text.char_indices().map(escape).collect()
 }
 
-/// Rules, of which the first that matches holds.
+/// The parsed `ssl.principal.mapping.rules`. The first matching rule applies.
 pub struct Rules(Vec<Rule>);
 
 enum Rule {
@@ -102,17 +102,18 @@ enum Rule {
 }
 
 impl Rules {
-    /// Reads `RULE:pattern/replacement/[L|U]` and `DEFAULT`, with commas between.
+    /// Parses a comma-separated list of `RULE:pattern/replacement/[L|U]` and `DEFAULT`.
     ///
     /// # Errors
-    /// Which is no rule.
+    /// A message that quotes the invalid rule.
     pub fn parse(mut text: &str) -> Result<Rules, String> {
         let mut rules = Vec::new();
         while !text.trim().is_empty() {
             let rule;
             (rule, text) = Rule::parse(text.trim()).ok_or_else(|| {
                 format!(
-                    "ssl.principal.mapping.rules has no rule at \"{text}\"; write RULE:^CN=([^,]+).*$/$1/L or DEFAULT"
+                    "ssl.principal.mapping.rules has an invalid rule at \"{text}\"; expected DEFAULT or a \
+                     rule such as RULE:^CN=([^,]+).*$/$1/L"
                 )
             })?;
             rules.push(rule);
@@ -120,14 +121,14 @@ impl Rules {
         Ok(Rules(rules))
     }
 
-    /// The user of a subject; `None` if no rule gives it a name.
+    /// Maps a certificate subject to a user name. Returns `None` if no rule matches or the result is empty.
     pub fn user(&self, subject: &str) -> Option<String> {
         self.0.iter().find_map(|rule| rule.apply(subject)).filter(|user| !user.is_empty())
     }
 }
 
 impl Rule {
-    /// The first of `text`, and what follows it.
+    /// Parses the first rule in `text` and returns it with the remaining text.
     fn parse(text: &str) -> Option<(Rule, &str)> {
         let tail = |text| str::split_once(text, ',').unwrap_or((text, ""));
         let Some(text) = text.strip_prefix("RULE:") else {
@@ -164,7 +165,8 @@ fn up_to_slash(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// As Java does: `$1` is a group whatever letter follows, `${name}` one with a name, and a backslash takes the next sign as it is.
+/// Expands a replacement string as Java does: `$1` is a numbered group even if a letter follows, `${name}` is a named
+/// group, and a backslash escapes the next character.
 fn expand(replacement: &str, subject: &str, groups: &Captures) -> String {
     let (mut text, mut chars) = (String::new(), replacement.chars().peekable());
     while let Some(c) = chars.next() {
@@ -191,7 +193,8 @@ fn expand(replacement: &str, subject: &str, groups: &Captures) -> String {
     text
 }
 
-/// Java's `\d`, `\s` and `\w` hold ASCII alone. With those of Unicode the Kelvin sign would pass for a K, and be made a small one.
+/// Restricts `\d`, `\s` and `\w` to ASCII, as in Java. With Unicode classes, the Kelvin sign would match and be
+/// lowercased to `k`, impersonating another user.
 fn with_ascii_classes(pattern: &str) -> String {
     let (mut written, mut rest) = (String::new(), pattern.chars());
     while let Some(next) = rest.next() {
@@ -206,7 +209,7 @@ fn with_ascii_classes(pattern: &str) -> String {
             }
         };
         let sign = if escaped.is_some_and(char::is_uppercase) { "^" } else { "" };
-        write!(written, "[[:{sign}{class}:]]").expect("a string takes all");
+        write!(written, "[[:{sign}{class}:]]").expect("writing to a String cannot fail");
     }
     written
 }
@@ -219,14 +222,14 @@ mod tests {
     fn the_first_rule_that_matches_all_of_a_subject_names_its_user() {
         let rules = r"RULE:^CN=([^,]+),OU=A,.*$/$1/U, RULE:CN=(\d+)\.(.*?),OU=a\/b/$2x$1\/$10$7/L,RULE:CN=none//";
         let (strict, lax) = (Rules::parse(rules), Rules::parse(&format!("{rules},DEFAULT")));
-        let (strict, lax) = (strict.expect("rules"), lax.expect("rules"));
+        let (strict, lax) = (strict.expect("the rules are valid"), lax.expect("the rules are valid"));
         assert_eq!(strict.user("CN=bob,OU=A,O=x").as_deref(), Some("BOB"));
         assert_eq!(strict.user("CN=1.Prod,OU=a/b").as_deref(), Some("prodx1/10$7"));
         assert_eq!((strict.user("CN=1.Prod,OU=a/b,O=x"), lax.user("CN=none"), lax.user("")), (None, None, None));
         assert_eq!(lax.user("CN=other").as_deref(), Some("CN=other"));
-        let named = Rules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("a rule");
+        let named = Rules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("the rule is valid");
         assert_eq!(named.user("CN=a,O=x").as_deref(), Some("a-a"));
-        let word = Rules::parse(r"RULE:^CN=([\w.]+)\W\\w$/$1/L").expect("a rule");
+        let word = Rules::parse(r"RULE:^CN=([\w.]+)\W\\w$/$1/L").expect("the rule is valid");
         assert_eq!(word.user(r"CN=Kafka.1 \w").as_deref(), Some("kafka.1"));
         assert_eq!(word.user("CN=\u{212A}afka \\w"), None);
         for wrong in ["RULE:a/b", "RULE:(/b/", "RULE:a/b/X", "default", "DEFAULT,,DEFAULT"] {
@@ -239,7 +242,7 @@ mod tests {
         use x509_parser::prelude::FromDer;
         let named = |tag: u8, value: [u8; 2]| {
             let der = [&b"\x30\x0d\x31\x0b\x30\x09\x06\x03\x55\x04\x03"[..], &[tag, 2], &value].concat();
-            distinguished_name(&X509Name::from_der(&der).expect("a name").1)
+            distinguished_name(&X509Name::from_der(&der).expect("the name is valid DER").1)
         };
         assert_eq!([named(0x14, *b"\xe9_"), named(0x1e, *b"\x00\xe9")], ["CN=é_", "CN=é"]);
         assert_eq!(named(0x1e, *b"\xd8\x00"), "CN=#1e02d800");

@@ -1,7 +1,7 @@
-//! Keeps what a node shows and believes up to date while it runs: its stores, and the keys that sign tokens.
+//! Reloads TLS keystores, truststores and OAuth signing keys while the node runs.
 //!
-//! Tasks of the first core, which have files read and servers asked beside it. The invariant: what cannot be renewed stays as it is,
-//! and that is said once.
+//! The tasks run on core 0, and do their file and network I/O on separate threads. Invariant: if a reload fails, the
+//! previous material stays in use and the failure is logged once.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,24 +19,26 @@ use crate::security::sasl::jwks::Jwks;
 use crate::security::sasl::scram;
 use crate::security::scope::Configs;
 
-/// Does what has to be done before the first client comes, and has the rest done from then on.
+/// Loads the security state needed before the first client connects, and spawns the reload tasks.
 ///
 /// # Errors
-/// Why a store cannot be read, or the first users are not taken.
+/// If a keystore or truststore cannot be loaded, or the initial SCRAM users are rejected.
 pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     let (io, security) = (broker.io(), &broker.config.security);
     if broker.authorizer.is_none() && !broker.image().acls.is_empty() {
         tracing::warn!(
-            "the cluster has ACLs, and this node obeys none of them; set authorizer.class.name on all nodes"
+            "the cluster has ACLs, but this node does not enforce them; set authorizer.class.name on all nodes"
         );
     }
     if security.all_tls().next().is_some() {
-        // Else it would believe again whom the stores of its start do, and those that were set since do not.
+        // Apply dynamically configured stores first. Otherwise a restart would trust peers that only the static stores
+        // accept.
         let (config, configs) = (broker.config.clone(), configs_in_force(broker));
         let read = move || config.security.all_tls().try_for_each(|tls| tls.reload(&configs).map(drop));
         let read = io.beside(read).await.unwrap_or_else(|error| Err(error.to_string()));
         read.map_err(|why| {
-            format!("A store that was set while this broker ran is of no use: {why}. Put it right, or delete that config by asking another node, and start again.")
+            format!("Cannot load a dynamically configured keystore or truststore: {why}. Fix the store, or delete \
+                 that config through another node, then restart.")
         })?;
         io.spawn(Class::Background, Stores::default().watch(broker.clone()));
     }
@@ -53,7 +55,7 @@ pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     begin_scram(broker).await
 }
 
-/// The stores as they were last read.
+/// State of the TLS reload task: the configs and warnings of the last reload.
 #[derive(Default)]
 struct Stores {
     configs: Configs,
@@ -85,12 +87,13 @@ impl Stores {
     }
 }
 
-/// See [`crate::security::node::Security::configs_in_force`].
+/// Returns the static configs with the dynamic store overrides applied. See
+/// [`crate::security::node::Security::effective_configs`].
 pub fn configs_in_force(broker: &Broker) -> Configs {
     broker.config.security.configs_in_force(&broker.image().broker_values(broker.settings()))
 }
 
-/// Reads all stores again; gives what is wrong with them.
+/// Reloads all keystores and truststores. Returns warnings about failed reloads and expiring certificates.
 pub async fn reload(broker: &Broker) -> Vec<String> {
     let (config, configs, now_s) =
         (broker.config.clone(), configs_in_force(broker), broker.io().wall_clock_ms() / 1000);
@@ -99,12 +102,13 @@ pub async fn reload(broker: &Broker) -> Vec<String> {
         for tls in config.security.all_tls() {
             let name = tls.listener();
             match tls.reload(&configs) {
-                Ok(true) => tracing::info!("the listener {name} has new certificates"),
+                Ok(true) => tracing::info!("the listener {name} has loaded new certificates"),
                 Ok(false) => {}
-                Err(why) => complaints.push(format!("the listener {name} keeps its old certificates: {why}")),
+                Err(why) => complaints.push(format!("reload failed, so the listener {name} keeps its old certificates: {why}")),
             }
             match tls.expiry_s().map(|expiry_s| (expiry_s - now_s).div_euclid(86_400)) {
-                Some(..0) => complaints.push(format!("the certificate of the listener {name} has expired")),
+                Some(..0) => complaints.push(format!("the certificate of the listener {name} has expired; replace it, or clients will fail to \
+                     connect")),
                 Some(days @ ..limits::EXPIRY_WARNING_DAYS) => {
                     complaints
                         .push(format!("the certificate of the listener {name} expires within {} day(s)", days + 1));
@@ -118,7 +122,7 @@ pub async fn reload(broker: &Broker) -> Vec<String> {
         .io()
         .beside(work)
         .await
-        .unwrap_or_else(|error| vec![format!("certificates cannot be looked at now: {error}")])
+        .unwrap_or_else(|error| vec![format!("cannot check for changed certificates; will retry: {error}")])
 }
 
 fn jwks(listener: &Listener) -> Option<&Jwks> {
@@ -130,16 +134,18 @@ async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
     io.beside(move || jwks(&listener).map_or(Ok(()), Jwks::fetch)).await.unwrap_or_else(|error| Err(error.to_string()))
 }
 
-/// `tried` is told when the first fetch is over.
+/// Task that refreshes a listener's OAuth signing keys, with backoff after failures. Signals `tried` after the first
+/// attempt.
 async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>) {
     let mut fetched = fetch(&io, &listener).await;
     tried.send(());
-    let (keys, mut failures) = (jwks(&listener).expect("it has keys"), 0);
+    let (keys, mut failures) = (jwks(&listener).expect("the listener has a JWKS source"), 0);
     let refresh = if keys.is_file() { keys.refresh.min(limits::STORES_INTERVAL) } else { keys.refresh };
     loop {
         if let (Err(why), 0) = (&fetched, failures) {
             tracing::warn!(
-                "the listener {} goes on with the keys for tokens that it has: {why}",
+                "cannot refresh the OAuth signing keys (JWKS); the listener {} keeps its current keys and \
+                 will retry: {why}",
                 listener.config.name()
             );
         }
@@ -148,7 +154,7 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
             io.sleep(keys.backoff.0.saturating_mul(2u32.saturating_pow(failures - 1)).min(keys.backoff.1)).await;
         } else {
             let due = io.now() + refresh;
-            // A stranger can wish for it, and so there is a pause in any case.
+            // Unauthenticated clients can trigger an early refresh, so always wait the minimum interval.
             while io.now() < due {
                 io.sleep(limits::JWKS_PAUSE.min(refresh)).await;
                 if keys.take_wish() {
@@ -160,12 +166,13 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
     }
 }
 
-/// Has the metadata hold what SCRAM needs. Without a controller it waits for one.
+/// Stores the cluster's SCRAM secret and initial users in the metadata, if they are missing. Retries until a controller
+/// is available.
 async fn begin_scram(broker: &Broker) -> Result<(), String> {
     let (security, random) = (&broker.config.security, || broker.io().random_u64());
     let users = if broker.image().scram.is_empty() { &security.first_users[..] } else { &[] };
     if users.len() < security.first_users.len() {
-        tracing::info!("--scram-users is not read into a cluster that has users; change them by kafka-configs");
+        tracing::info!("ignoring --scram-users because the cluster already has SCRAM users; manage them with kafka-configs");
     }
     if users.is_empty() && !(security.has_scram() && broker.image().scram_secret.0.is_empty()) {
         return Ok(());
@@ -187,7 +194,7 @@ async fn begin_scram(broker: &Broker) -> Result<(), String> {
             }
             Some(ControllerReply::Done(Err(refusal))) => {
                 return Err(format!(
-                    "The users of --scram-users are refused: {}",
+                    "The users in --scram-users were rejected: {}",
                     refusal.message.as_deref().unwrap_or(refusal.error.name())
                 ));
             }

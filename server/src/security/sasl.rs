@@ -1,7 +1,8 @@
-//! SASL (RFC 4422): the mechanisms of a listener, and one client's exchange by one of them.
+//! SASL (RFC 4422): a listener's mechanisms, and the server side of an authentication exchange.
 //!
-//! An exchange is given tokens and the [`World`], and decides. The invariant: only [`Step::Done`] names a user who has proved to be that,
-//! and nothing that is told of a failure, to the client or the audit, holds a secret. It knows no requests.
+//! An exchange is a state machine that takes client tokens and a [`SaslContext`]; it knows nothing of Kafka requests.
+//! Invariants: only [`SaslStep::Done`] yields an authenticated user, and failure messages for the client or the audit
+//! log never contain secrets.
 
 pub mod jwks;
 pub mod oauth;
@@ -16,25 +17,25 @@ use engine::metadata::scram::ScramMechanism;
 use super::scope::Scope;
 use super::tokens::TokenKey;
 
-/// A mechanism.
+/// A supported SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mechanism {
-    /// RFC 4616.
+    /// PLAIN (RFC 4616).
     Plain,
-    /// RFC 5802 and 7677.
+    /// SCRAM (RFC 5802 and RFC 7677).
     Scram(ScramMechanism),
-    /// RFC 7628.
+    /// OAUTHBEARER (RFC 7628).
     OAuthBearer,
 }
 
 impl Mechanism {
-    /// That of a name; its case counts.
+    /// Parses a mechanism name. The match is case-sensitive.
     pub fn named(name: &str) -> Option<Mechanism> {
         let scram = [ScramMechanism::Sha256, ScramMechanism::Sha512].map(Mechanism::Scram);
         [Mechanism::Plain, Mechanism::OAuthBearer].into_iter().chain(scram).find(|mechanism| mechanism.name() == name)
     }
 
-    /// IANA's name.
+    /// Returns the mechanism's IANA name, such as `SCRAM-SHA-256`.
     pub fn name(self) -> &'static str {
         match self {
             Mechanism::Plain => "PLAIN",
@@ -45,36 +46,37 @@ impl Mechanism {
     }
 }
 
-/// The SASL of one listener.
+/// The SASL settings of one listener.
 pub struct Sasl {
-    /// Those that are enabled, each with the longest time that its sessions last, if there is one.
+    /// The enabled mechanisms, each with its maximum session lifetime (`connections.max.reauth.ms`), if any.
     pub mechanisms: Vec<(Mechanism, Option<Duration>)>,
-    /// The largest request of who has not authenticated, in bytes.
+    /// Maximum request size before authentication, in bytes (`sasl.server.max.receive.size`).
     pub request_bytes: usize,
-    /// How long a failure waits until it is told.
+    /// Delay before a failed authentication is reported to the client.
     pub failure_delay: Duration,
-    /// What checks tokens of OAUTHBEARER; without it all are refused.
+    /// The validator for OAUTHBEARER tokens. If `None`, all tokens are rejected.
     pub validator: Option<oauth::Validator>,
     users: plain::Users,
 }
 
 impl Sasl {
-    /// That of a listener.
+    /// Reads the SASL settings from a listener's configs.
     ///
     /// # Errors
-    /// What is wrong with its configs, and the remedy.
+    /// A message that describes the invalid config and how to fix it.
     pub fn new(scope: &Scope<'_>) -> Result<Sasl, String> {
         let mut mechanisms = Vec::new();
         for name in scope.list("sasl.enabled.mechanisms") {
             let longest = Some(scope.with(name).duration("connections.max.reauth.ms")).filter(|time| !time.is_zero());
             match Mechanism::named(name) {
                 Some(mechanism) => mechanisms.push((mechanism, longest)),
-                None => tracing::warn!("{name} stands in sasl.enabled.mechanisms, and is not served"),
+                None => tracing::warn!("ignoring the unsupported mechanism {name} in sasl.enabled.mechanisms"),
             }
         }
         if mechanisms.is_empty() {
             return Err(
-                "sasl.enabled.mechanisms has none of PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER".to_owned()
+                "sasl.enabled.mechanisms must include at least one of PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 \
+                 and OAUTHBEARER".to_owned()
             );
         }
         let scope_of =
@@ -88,60 +90,61 @@ impl Sasl {
         })
     }
 
-    /// Whether one of its mechanisms is SCRAM.
+    /// Returns true if a SCRAM mechanism is enabled.
     pub fn has_scram(&self) -> bool {
         self.mechanisms.iter().any(|(mechanism, _)| matches!(mechanism, Mechanism::Scram(_)))
     }
 }
 
-/// What an exchange is judged by, as it is now.
+/// The current broker state that one step of a SASL exchange depends on.
 pub struct World<'a> {
-    /// It has the credentials.
+    /// The metadata image, which holds the SCRAM credentials and delegation tokens.
     pub image: &'a MetadataImage,
-    /// `None` if there are no delegation tokens.
+    /// The key that signs delegation tokens; `None` if they are disabled.
     pub token_key: Option<&'a TokenKey>,
-    /// Milliseconds since 1970.
+    /// The current time in milliseconds since the Unix epoch.
     pub now_ms: i64,
-    /// Bits that nobody can foretell.
+    /// A source of unpredictable random numbers.
     pub random: &'a dyn Fn() -> u64,
 }
 
-/// Who a client has proved to be.
+/// The identity of an authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The name, without `User:`.
+    /// The user name, without the `User:` prefix.
     pub user: String,
-    /// Whether the proof was a delegation token.
+    /// Whether the client authenticated with a delegation token.
     pub is_by_token: bool,
-    /// When the proof ends, in milliseconds since 1970, if ever.
+    /// When the credential expires, in milliseconds since the Unix epoch; `None` if it never does.
     pub expiry_ms: Option<i64>,
 }
 
 impl Identity {
-    /// One that does not end.
+    /// Creates an identity for `user` that never expires.
     pub fn of(user: &str) -> Identity {
         Identity { user: user.to_owned(), is_by_token: false, expiry_ms: None }
     }
 }
 
-/// Why an exchange has failed.
+/// The reason a SASL exchange failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// For the client, in Kafka's words.
+    /// The error message for the client, worded as in Kafka.
     pub message: String,
-    /// For the audit, which may know more.
+    /// The reason for the audit log, which may be more specific than `message`.
     pub reason: &'static str,
-    /// Who it was tried for, if there is such a user. Another name may be a password in the wrong field.
+    /// The attempted user name, but only if that user exists. An unknown name may be a password typed into the wrong
+    /// field.
     pub user: Option<String>,
 }
 
 impl Failure {
-    /// Of nobody known.
+    /// Creates a failure that is not attributed to a user.
     pub fn new(message: impl Into<String>, reason: &'static str) -> Failure {
         Failure { message: message.into(), reason, user: None }
     }
 
-    /// With what Kafka says where it has nothing else to say.
+    /// Creates a failure with Kafka's generic "invalid credentials" message.
     fn invalid(mechanism: Mechanism, reason: &'static str) -> Failure {
         let name = mechanism.name();
         Failure::new(
@@ -154,35 +157,36 @@ impl Failure {
 
     fn foreign_authorization_id() -> Failure {
         let message = "Authentication failed: Client requested an authorization id that is different from username";
-        Failure::new(message, "it asks to act as another")
+        Failure::new(message, "the authorization id differs from the user name")
     }
 }
 
-/// What follows from a client's token.
+/// The result of processing one client token.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The client is sent this, and answers.
+    /// Send this challenge and wait for the client's next token.
     Challenge(Vec<u8>),
-    /// The client is sent this, and is known.
+    /// Send this final token. The client is authenticated.
     Done(Vec<u8>, Identity),
-    /// The client is sent the message as a challenge, and has failed whatever it answers (RFC 7628, 3.2.3).
+    /// Send the failure message as a challenge. The exchange then fails whatever the client replies (RFC 7628, section
+    /// 3.2.3).
     Doomed(Failure),
-    /// The client has failed.
+    /// Authentication has failed.
     Failed(Failure),
 }
 
-/// An exchange under way.
+/// The state of a SASL exchange in progress.
 pub enum Exchange {
-    /// Nothing has come yet.
+    /// Waiting for the client's first token.
     Begun(Mechanism),
-    /// SCRAM's final message is due.
+    /// Waiting for the SCRAM client-final message.
     Challenged(Box<scram::Challenge>),
-    /// After [`Step::Doomed`].
+    /// Waiting for the client to acknowledge a [`SaslStep::ErrorChallenge`].
     Doomed(Failure),
 }
 
 impl Exchange {
-    /// Takes the client's next token. Gives the exchange back if it goes on.
+    /// Processes the client's next token. Also returns the next state if the exchange continues.
     pub fn step(self, token: &[u8], sasl: &Sasl, world: &World<'_>) -> (Step, Option<Exchange>) {
         let step = match self {
             Exchange::Begun(Mechanism::Plain) => {
@@ -207,19 +211,20 @@ impl Exchange {
     }
 }
 
-/// Whether two secrets of one length are the same, in a time that does not tell where they differ.
+/// Compares two secrets of equal length in constant time.
 pub fn are_same(one: &[u8], other: &[u8]) -> bool {
     aws_lc_rs::constant_time::verify_slices_are_equal(one, other).is_ok()
 }
 
-/// A name as GS2 has it (RFC 5801, 4): ASCII, with `=2C` for a comma and `=3D` for an equals sign.
+/// Decodes a GS2 name (RFC 5801, section 4), in which `=2C` is a comma and `=3D` an equals sign. Returns `None` if it
+/// is malformed or not ASCII.
 fn unescaped(name: &str) -> Option<String> {
     let are_escapes = name.split('=').skip(1).all(|rest| rest.starts_with("2C") || rest.starts_with("3D"));
     let is_name = !name.is_empty() && name.is_ascii() && !name.contains('\0') && are_escapes;
     is_name.then(|| name.replace("=2C", ",").replace("=3D", "="))
 }
 
-/// The authorization id of a GS2 header without channel binding, if any, and what follows the header.
+/// Parses a GS2 header without channel binding. Returns the authorization id, if any, and the rest of the message.
 fn gs2(message: &str) -> Option<(Option<String>, &str)> {
     match message.strip_prefix("n,")?.split_once(',')? {
         ("", rest) => Some((None, rest)),

@@ -1,83 +1,84 @@
-//! The configs that hold for one listener: its own (`listener.name.NAME.KEY`), else those of all, else the defaults.
+//! Per-listener config lookup: `listener.name.NAME.KEY` first, then the unprefixed key, then the default.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::metadata::configs::broker_configs::{default_of, prefix_of};
 
-/// Configs under Kafka's names, which have been checked against their table.
+/// Validated config values, keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
 
-/// See the module.
+/// A view of the configs that resolves names for one listener or SASL mechanism, falling back to less specific keys.
 #[derive(Clone)]
 pub struct Scope<'c> {
     configs: &'c Configs,
-    /// What may stand before a name, the most specific first.
+    /// The key prefixes to try, most specific first.
     prefixes: Vec<String>,
 }
 
 impl<'c> Scope<'c> {
-    /// What holds for all listeners, or for a client.
+    /// Returns the scope of the unprefixed configs, which apply to all listeners or to a client.
     pub fn of_all(configs: &'c Configs) -> Scope<'c> {
         Scope { configs, prefixes: vec![String::new()] }
     }
 
-    /// That of a listener.
+    /// Returns the scope of `listener`.
     pub fn of(listener: &str, configs: &'c Configs) -> Scope<'c> {
         Scope { configs, prefixes: vec![prefix_of(listener), String::new()] }
     }
 
-    /// That of one of its mechanisms of SASL.
+    /// Narrows a listener's scope to one SASL mechanism.
     pub fn with(&self, mechanism: &str) -> Scope<'c> {
         let own = format!("{}{}.", self.prefixes[0], mechanism.to_ascii_lowercase());
         Scope { configs: self.configs, prefixes: [own].into_iter().chain(self.prefixes.clone()).collect() }
     }
 
-    /// Without what holds for all listeners.
+    /// Returns only the most specific level of this scope, without the fallback to unprefixed keys.
     pub fn own(&self) -> Scope<'c> {
         Scope { configs: self.configs, prefixes: self.prefixes[..1].to_vec() }
     }
 
-    /// The most specific level at which one of these is set: they are ways to say one thing.
+    /// Returns the most specific level that sets any of `names`. Used for configs that are alternative ways to specify
+    /// the same thing.
     pub fn level_with(&self, names: &[&str]) -> Option<Scope<'c>> {
         let mut levels =
             self.prefixes.iter().map(|prefix| Scope { configs: self.configs, prefixes: vec![prefix.clone()] });
         levels.find(|level| names.iter().any(|name| level.text(name).is_some()))
     }
 
-    /// The value in force; `None` if it is empty.
+    /// Returns the effective value of config `name`, or `None` if it is unset or empty.
     pub fn text(&self, name: &str) -> Option<&'c str> {
         let set = self.prefixes.iter().find_map(|prefix| self.configs.get(&format!("{prefix}{name}")));
         set.map(|value| value.trim()).or_else(|| default_of(name)).filter(|value| !value.is_empty())
     }
 
-    /// The elements of a list.
+    /// Returns the non-empty elements of a comma-separated config.
     pub fn list(&self, name: &str) -> Vec<&'c str> {
         self.text(name).unwrap_or_default().split(',').map(str::trim).filter(|element| !element.is_empty()).collect()
     }
 
-    /// The value of a config that is a number from 0 on, and has a default.
+    /// Returns the value of a non-negative integer config, which must have a default.
     pub fn number(&self, name: &str) -> u64 {
         self.text(name)
             .and_then(|text| text.parse::<i64>().ok()?.try_into().ok())
-            .expect("values are checked before they are kept")
+            .expect("numeric configs are validated when they are set")
     }
 
-    /// The same of one in milliseconds. A century is as good as more, and can be added to a clock.
+    /// Returns a millisecond config as a duration, capped at a century so that adding it to an instant cannot overflow.
     pub fn duration(&self, name: &str) -> Duration {
         Duration::from_millis(self.number(name)).min(CENTURY)
     }
 
-    /// Whether it is `true`.
+    /// Returns true if config `name` is `true`, ignoring case.
     pub fn is(&self, name: &str) -> bool {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
     }
 }
 
-/// The longest time that is reckoned with.
+/// Upper limit for configured durations: effectively forever, but safe to add to an instant.
 pub const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The options of a `sasl.jaas.config`: `CLASS FLAG name="value" ...;`. `None` if it is not of that form.
+/// Parses the options of a `sasl.jaas.config` value, `CLASS FLAG name="value" ...;`. Returns `None` if it is malformed.
 pub fn jaas_options(text: &str) -> Option<BTreeMap<String, String>> {
     let mut rest = text;
     let (_class, flag) = (word(&mut rest)?, word(&mut rest)?);
@@ -91,7 +92,7 @@ pub fn jaas_options(text: &str) -> Option<BTreeMap<String, String>> {
     Some(options)
 }
 
-/// Takes a word off the front, or a text in quotes.
+/// Consumes and returns the next word or quoted string of `rest`.
 fn word(rest: &mut &str) -> Option<String> {
     let text = rest.trim_start();
     let Some(quote) = text.chars().next().filter(|first| matches!(first, '"' | '\'')) else {
@@ -133,7 +134,7 @@ mod tests {
     #[test]
     fn options_of_jaas_are_read_whole_or_not_at_all() {
         let options =
-            jaas_options(r#"a.B required user_a="x \"y\"; z"  user_b = 'p' debug=true ;"#).expect("it is right");
+            jaas_options(r#"a.B required user_a="x \"y\"; z"  user_b = 'p' debug=true ;"#).expect("the JAAS config is valid");
         assert_eq!(Vec::from_iter(options.into_values()), ["true", "x \"y\"; z", "p"]);
         assert_eq!(jaas_options("a.B required;"), Some(BTreeMap::new()));
         for wrong in [

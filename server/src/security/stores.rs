@@ -1,6 +1,7 @@
-//! Key stores and trust stores: from configs and files of PEM to what rustls takes.
+//! Loads PEM keystores and truststores from configs or files, and converts them for rustls.
 //!
-//! Every error is a sentence with the remedy, and holds nothing of a key or a password. Reading blocks: a core has it done beside it.
+//! Error messages suggest a remedy and never contain key material or passwords. Reading blocks, so a core must do it on
+//! a separate thread.
 
 use std::io::Read;
 use std::path::Path;
@@ -13,10 +14,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::scope::Scope;
 
-/// The largest file that is read, in bytes: all public authorities together have a quarter of it.
+/// Maximum size of a file that is read, in bytes. A bundle of all public CAs takes about a quarter of this.
 pub const LARGEST_FILE: u64 = 1 << 20;
 
-/// The configs that say what the stores are. They alone may change while a broker runs.
+/// The configs that define the keystore and truststore. No other security configs can change at runtime.
 pub const CONFIGS: [&str; 8] = [
     "ssl.key.password",
     "ssl.keystore.certificate.chain",
@@ -28,22 +29,22 @@ pub const CONFIGS: [&str; 8] = [
     "ssl.truststore.type",
 ];
 
-/// The stores of a listener or a client, as they were read. Two that are equal give the same TLS.
+/// The contents of a keystore and truststore. Equal contents produce the same TLS configuration.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Stores {
-    /// A key and its chain of certificates.
+    /// The private key and its certificate chain, as PEM.
     pub keys: Option<String>,
-    /// That of the key.
+    /// The password of an encrypted private key (`ssl.key.password`).
     pub password: Option<String>,
-    /// Who may sign for peers.
+    /// The trusted CA certificates, as PEM.
     pub trusted: Option<String>,
 }
 
 impl Stores {
-    /// What the configs name, as it is now.
+    /// Reads the current contents of the stores configured in `scope`.
     ///
     /// # Errors
-    /// If a store cannot be read, is named in two ways, or is not PEM.
+    /// If a store cannot be read, is configured both inline and as a file, or is not PEM.
     pub fn read(scope: &Scope<'_>) -> Result<Stores, String> {
         Ok(Stores {
             keys: read_store(scope, "keystore", &["ssl.keystore.key", "ssl.keystore.certificate.chain"])?,
@@ -52,69 +53,73 @@ impl Stores {
         })
     }
 
-    /// The own certificates, the own one first.
+    /// Returns the keystore's certificate chain, leaf first.
     ///
     /// # Errors
-    /// If there is none.
+    /// If there is no keystore or it has no valid certificate.
     pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let keys =
-            self.keys.as_deref().ok_or("it has no certificate: give --tls-cert FILE, which `corelog cert` makes")?;
-        certificates(keys, "key store")
+            self.keys.as_deref().ok_or("no certificate is configured: set --tls-cert FILE (`corelog cert` creates one)")?;
+        certificates(keys, "keystore")
     }
 
-    /// The own key.
+    /// Returns the keystore's private key, decrypting it if necessary.
     ///
     /// # Errors
-    /// If there is none, or the password does not open it.
+    /// If there is no key or it cannot be decrypted.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
         let text = self.keys.as_deref().unwrap_or_default();
         let Some(encrypted) = section(text, "ENCRYPTED PRIVATE KEY") else {
             return PrivateKeyDer::from_pem_slice(text.as_bytes())
-                .map_err(|_| "its key store has no key: put the key and the certificates into one file".to_owned());
+                .map_err(|_| "the keystore has no private key: put the key and the certificates into one file".to_owned());
         };
-        let password = self.password.as_deref().ok_or("its key is encrypted: set ssl.key.password")?;
+        let password = self.password.as_deref().ok_or("the private key is encrypted: set ssl.key.password")?;
         let encrypted = BASE64_STANDARD.decode(encrypted).unwrap_or_default();
         let encrypted = pkcs8::EncryptedPrivateKeyInfoRef::try_from(&encrypted[..]).map_err(|_| {
-            "its key is encrypted in a way that is not read: convert it by `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`"
+            "the private key's encryption scheme is not supported: convert it with `openssl pkcs8 -topk8 -v2 \
+             aes-256-cbc -in OLD -out NEW`"
         })?;
         if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| is_bearable(&it.kdf)) {
-            return Err("its key takes too much to decrypt: convert it by `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`".to_owned());
+            return Err("the private key takes too much time or memory to decrypt: convert it with `openssl pkcs8 -topk8 \
+                 -v2 aes-256-cbc -in OLD -out NEW`".to_owned());
         }
-        let key = encrypted.decrypt(password).map_err(|_| "ssl.key.password does not open its key")?;
+        let key = encrypted.decrypt(password).map_err(|_| "ssl.key.password does not decrypt the private key")?;
         Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
     }
 
-    /// Who may sign for servers: the trust store, or without one the system's authorities.
+    /// Returns the CAs for verifying servers: the truststore if there is one, otherwise the system's CAs.
     ///
     /// # Errors
-    /// If the trust store is damaged.
+    /// If the truststore is empty or malformed.
     pub fn authorities_of_servers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let of_system = || Ok(rustls_native_certs::load_native_certs().certs);
-        self.trusted.as_deref().map_or_else(of_system, |trusted| certificates(trusted, "trust store"))
+        self.trusted.as_deref().map_or_else(of_system, |trusted| certificates(trusted, "truststore"))
     }
 
-    /// Who may sign for clients.
+    /// Returns the CAs for verifying clients. Never falls back to the system's CAs, since anyone can get a certificate
+    /// from those.
     ///
     /// # Errors
-    /// If nobody is named: the system's authorities sign for anybody.
+    /// If the truststore is missing or invalid.
     pub fn roots(&self) -> Result<RootCertStore, String> {
         let trusted =
-            self.trusted.as_deref().ok_or("it does not know whose certificates to believe: give --tls-ca FILE")?;
+            self.trusted.as_deref().ok_or("no CA is configured to verify peer certificates: set --tls-ca FILE")?;
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(trusted, "trust store")? {
+        for certificate in certificates(trusted, "truststore")? {
             roots
                 .add(certificate)
-                .map_err(|error| format!("a certificate of its trust store is of no use ({error})"))?;
+                .map_err(|error| format!("the truststore contains an unusable certificate ({error})"))?;
         }
         Ok(roots)
     }
 }
 
-/// Whether a key is derived within seconds and 32 MiB. The file says what it takes, and a client may have sent the file.
+/// Returns true if the key derivation needs at most a few seconds and 32 MiB. Its cost parameters come from the key,
+/// which a client may have supplied.
 fn is_bearable(kdf: &Kdf) -> bool {
     match kdf {
         Kdf::Pbkdf2(of) => of.iteration_count <= 5_000_000,
-        // In blocks of 128 bytes (RFC 7914, 5).
+        // The product counts blocks of 128 bytes (RFC 7914, section 5).
         Kdf::Scrypt(of) => {
             u128::from(of.cost_parameter) * u128::from(of.block_size) * u128::from(of.parallelization) <= 1 << 18
         }
@@ -122,13 +127,13 @@ fn is_bearable(kdf: &Kdf) -> bool {
     }
 }
 
-/// All of a small file.
+/// Reads a whole file of at most 1 MiB.
 ///
 /// # Errors
-/// Why it cannot be had.
+/// If the file cannot be read or is too large.
 #[expect(
     clippy::disallowed_methods,
-    reason = "these files are others', and are read before there is a core, or beside one"
+    reason = "operator-provided files are read before the cores start or on a separate thread"
 )]
 pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
@@ -140,10 +145,10 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// The same of one that is text.
+/// Reads a whole UTF-8 text file of at most 1 MiB.
 ///
 /// # Errors
-/// Why it cannot be had.
+/// If the file cannot be read, is too large or is not UTF-8.
 pub fn read_text(path: &Path) -> Result<String, String> {
     String::from_utf8(read_file(path)?).map_err(|_| format!("{} is not UTF-8", path.display()))
 }
@@ -156,9 +161,9 @@ fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<
         return Ok(Some(texts.iter().flat_map(|text| lines_of(text)).collect()));
     };
     if !texts.is_empty() {
-        return Err(format!("both {location} and {} are set; leave one out", inline[0]));
+        return Err(format!("both {location} and {} are set; remove one of them", inline[0]));
     }
-    // A pipe would keep who reads it for ever.
+    // Reading a pipe could block forever.
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
         return Err(format!("{path} is not a file"));
     }
@@ -167,13 +172,14 @@ fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<
         String::from_utf8(read_file(Path::new(path))?).ok().filter(|text| is_pem && text.contains("-----BEGIN "));
     text.map(Some).ok_or_else(|| {
         format!(
-            "{path} is not PEM, or ssl.{store}.type says so. Convert PKCS#12 by `openssl pkcs12 -in {path} -nodes -out {store}.pem`, \
-             and JKS first by `keytool -importkeystore -srckeystore {path} -destkeystore {store}.p12 -deststoretype PKCS12`"
+            "{path} is not PEM, or ssl.{store}.type is not PEM. Convert PKCS#12 with `openssl pkcs12 -in \
+             {path} -nodes -out {store}.pem`. Convert JKS to PKCS#12 first, with `keytool -importkeystore \
+             -srckeystore {path} -destkeystore {store}.p12 -deststoretype PKCS12`"
         )
     })
 }
 
-/// PEM in a config may have lost its line ends, which Kafka does not need.
+/// Restores the line breaks of inline PEM, which Kafka allows to be omitted.
 fn lines_of(pem: &str) -> impl Iterator<Item = String> {
     pem.split("-----").enumerate().map(|(index, part)| match index % 2 {
         1 => format!("-----{part}-----\n"),
@@ -183,10 +189,10 @@ fn lines_of(pem: &str) -> impl Iterator<Item = String> {
 
 fn certificates(pem: &str, store: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| format!("its {store} has no certificate, or is damaged"))
+    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| format!("the {store} has no certificate or is not valid PEM"))
 }
 
-/// The base64 of the first section with that label.
+/// Returns the Base64 body of the first PEM section with `label`.
 fn section(pem: &str, label: &str) -> Option<String> {
     let (_, rest) = pem.split_once(&format!("-----BEGIN {label}-----"))?;
     Some(rest.split_once("-----END")?.0.split_whitespace().collect())

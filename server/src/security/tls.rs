@@ -1,7 +1,8 @@
-//! What a listener shows and believes under TLS, and how that is renewed while it serves.
+//! Builds a listener's TLS configuration and reloads it at runtime.
 //!
-//! The invariant: a config that is in use was whole when it was read. One that cannot be read leaves the old one in place, and
-//! connections keep the one that they began with. Only TLS 1.2 and 1.3 with forward secrecy and AEAD are there to be chosen.
+//! Invariants: only a complete, valid configuration is installed, and a failed reload keeps the previous one. A
+//! connection keeps the configuration it started with. Only TLS 1.2 and 1.3 with forward secrecy and AEAD ciphers can
+//! be enabled.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,20 +19,20 @@ use super::principal;
 use super::scope::{Configs, Scope};
 use super::stores::Stores;
 
-/// Whose connections they are.
+/// How a TLS listener authenticates its peers.
 #[derive(Clone)]
 pub enum Peers {
-    /// Of clients that are not asked for a certificate.
+    /// Clients are not asked for a certificate.
     Unknown,
-    /// Of clients that may show one.
+    /// Clients may present a certificate.
     Asked,
-    /// Of clients that have to.
+    /// Clients must present a certificate.
     Certified,
-    /// Of other nodes, which this one also connects to.
+    /// Peers are cluster nodes, with mutual TLS on both incoming and outgoing connections.
     Nodes(Trust),
 }
 
-/// The TLS of one listener. All cores share it.
+/// The reloadable TLS state of one listener. Shared by all cores.
 pub struct Tls {
     listener: String,
     peers: Peers,
@@ -41,15 +42,15 @@ pub struct Tls {
 struct Built {
     stores: Stores,
     server: Arc<ServerConfig>,
-    /// Of a node towards others.
+    /// The configuration for outgoing connections. Only the inter-node listener has one.
     client: Option<Arc<ClientConfig>>,
 }
 
 impl Tls {
-    /// That of the listener of that name. It reads files.
+    /// Loads the TLS configuration of `listener`. Does blocking file I/O.
     ///
     /// # Errors
-    /// What is wrong with its configs, and the remedy.
+    /// A message that describes the invalid config and how to fix it.
     pub fn new(listener: &str, peers: Peers, configs: &Configs) -> Result<Tls, String> {
         let scope = Scope::of(listener, configs);
         let built = build(Stores::read(&scope)?, &peers, &scope)?;
@@ -57,25 +58,25 @@ impl Tls {
         Ok(Tls { listener: listener.to_owned(), peers, current: Mutex::new(built) })
     }
 
-    /// The listener's name.
+    /// Returns the listener's name.
     pub fn listener(&self) -> &str {
         &self.listener
     }
 
-    /// For a connection that begins now.
+    /// Returns the current server configuration, for a new connection.
     pub fn config(&self) -> Arc<ServerConfig> {
         self.current().server.clone()
     }
 
-    /// When its certificate ends, in seconds since 1970.
+    /// Returns the certificate's expiry time in seconds since the Unix epoch.
     pub fn expiry_s(&self) -> Option<i64> {
         Some(Names::of(self.current().stores.chain().ok()?.first()?).ok()?.expiry_s)
     }
 
-    /// Reads its stores again; gives whether they have changed. It reads files.
+    /// Re-reads the stores and returns true if they changed. Does blocking file I/O.
     ///
     /// # Errors
-    /// Why it stays as it is.
+    /// If the new stores are unusable. The previous configuration stays in effect.
     pub fn reload(&self, configs: &Configs) -> Result<bool, String> {
         let scope = Scope::of(&self.listener, configs);
         let stores = Stores::read(&scope)?;
@@ -89,10 +90,11 @@ impl Tls {
         Ok(true)
     }
 
-    /// Whether a client may give it these configs: they are whole, and those who know it by its certificate still do. It reads files.
+    /// Validates a dynamic config change without applying it. The stores must load, and by default the certificate must
+    /// keep its subject and alternative names. Does blocking file I/O.
     ///
     /// # Errors
-    /// The sentence for that client, in Kafka's words.
+    /// The message for the admin client, worded as in Kafka.
     pub fn check_change(&self, configs: &Configs) -> Result<(), String> {
         let scope = Scope::of(&self.listener, configs);
         let built = Stores::read(&scope).and_then(|stores| build(stores, &self.peers, &scope));
@@ -115,14 +117,15 @@ impl Tls {
         Ok(())
     }
 
-    /// A good certificate does not give way to a bad one. An authority may be given up at any time.
+    /// Rejects replacing a usable certificate with an unusable one. A truststore change alone is always allowed, so
+    /// that a CA can be removed at any time.
     fn check_renewal(&self, new: &Stores) -> Result<(), String> {
         let old = self.current().stores.clone();
         if old.keys != new.keys && self.check_taken(&old).is_ok() { self.check_taken(new) } else { Ok(()) }
     }
 
-    /// Whether peers would take that certificate, as far as it can tell. Nodes believe what it believes itself; their connections
-    /// last, so that a wrong one would show only at some later start.
+    /// Checks that the certificate has not expired and, for a node certificate, that the node's own truststore accepts
+    /// it. Inter-node connections are long-lived, so a bad certificate would otherwise go unnoticed until a restart.
     fn check_taken(&self, stores: &Stores) -> Result<(), String> {
         let (chain, now) = (stores.chain()?, UnixTime::now());
         if Names::of(&chain[0])?.expiry_s < now.as_secs() as i64 {
@@ -133,13 +136,14 @@ impl Tls {
             WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), aws_lc_rs::default_provider().into());
         verifier.build().map_err(unusable)?.verify_client_cert(&chain[0], &chain[1..], now).map(drop).map_err(|error| {
             format!(
-                "other nodes would not take the new certificate ({error}); first add its authority to --tls-ca of all"
+                "other nodes would reject the new certificate ({error}); first add its CA to --tls-ca on all \
+                 nodes"
             )
         })
     }
 
     fn current(&self) -> MutexGuard<'_, Built> {
-        self.current.lock().expect("no holder of the lock panics")
+        self.current.lock().expect("the TLS config lock is not poisoned")
     }
 }
 
@@ -151,23 +155,23 @@ impl Built {
     }
 }
 
-/// What a certificate says of its holder.
+/// The names, expiry time and permitted use of an X.509 certificate.
 pub struct Names {
-    /// As RFC 2253 writes it.
+    /// The subject's distinguished name, in RFC 2253 format.
     pub subject: String,
     alternatives: BTreeSet<String>,
-    /// When it ends, in seconds since 1970.
+    /// The expiry time in seconds since the Unix epoch.
     pub expiry_s: i64,
     may_serve: bool,
 }
 
 impl Names {
-    /// Those of a certificate.
+    /// Parses a DER certificate.
     ///
     /// # Errors
-    /// If it is none.
+    /// If it is not a valid X.509 certificate.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Names, String> {
-        let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "its certificate cannot be read")?;
+        let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "the certificate cannot be parsed")?;
         let alternatives = parsed.subject_alternative_name().ok().flatten();
         Ok(Names {
             subject: principal::distinguished_name(parsed.subject()),
@@ -178,21 +182,22 @@ impl Names {
     }
 }
 
-/// Has a node show and believe these stores, for good.
+/// Installs `stores` as the node's inter-node credentials. They are never reloaded.
 ///
 /// # Errors
-/// What is wrong with them.
+/// If the stores are unusable.
 pub fn trust_in(stores: Stores, trust: &Trust) -> Result<(), String> {
     let peers = Peers::Nodes(trust.clone());
-    // All peers are of this kind, and need nothing older.
+    // All peers are Corelog nodes, so older TLS versions are not needed.
     let configs = Configs::from([("ssl.enabled.protocols".to_owned(), "TLSv1.3".to_owned())]);
     build(stores, &peers, &Scope::of_all(&configs)).map(|built| built.publish(&peers))
 }
 
-/// That of a client which believes the trust store, or without one the system's authorities, and shows its key store if it has one.
+/// Builds a TLS client configuration. It verifies servers with the truststore, or else the system's CAs, and presents
+/// the keystore's certificate if there is one.
 ///
 /// # Errors
-/// What is wrong with them.
+/// If the stores are unusable.
 pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(stores.authorities_of_servers()?);
@@ -208,17 +213,19 @@ fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, Stri
     let (provider, chain) = (Arc::new(provider(scope)), stores.chain()?);
     let is_of_nodes = matches!(peers, Peers::Nodes(_));
     if is_of_nodes && !trust::is_of_node(&chain[0]) {
-        return Err(format!("its certificate lacks the DNS name {NODE_NAME}, by which nodes know each other"));
+        return Err(format!("the certificate does not include the DNS name {NODE_NAME}, which identifies cluster nodes"));
     }
     if !Names::of(&chain[0])?.may_serve {
         return Err(
-            "its certificate is not one for a server, and no client would take it; `corelog cert --node` makes one"
+            "the certificate is not valid for server authentication, so clients would reject it; create one \
+             with `corelog cert --node`"
                 .to_owned(),
         );
     }
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions(scope));
     let builder = builder.map_err(|_| {
-        "ssl.enabled.protocols and ssl.cipher.suites leave nothing: there are TLSv1.2 and TLSv1.3, with ECDHE, and AES-GCM or ChaCha20"
+        "ssl.enabled.protocols and ssl.cipher.suites select no supported combination; use TLSv1.2 or TLSv1.3 \
+         with ECDHE and AES-GCM or ChaCha20"
     })?;
     let verifier =
         || Ok::<_, String>(WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), provider.clone()));
@@ -229,8 +236,8 @@ fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, Stri
     };
     let builder = builder.with_client_cert_verifier(verifier.map_err(unusable)?);
     let mut server = builder.with_single_cert(chain, stores.key()?).map_err(unusable)?;
-    // Sessions are resumed by tickets alone: a cache would be a lock of all cores. New stores have new keys for them, so that who is
-    // not believed any more cannot resume.
+    // Resume sessions only with tickets, because a session cache would need a lock shared by all cores. Each reload
+    // creates new ticket keys, so a client that is no longer trusted cannot resume.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = usize::from(!is_of_nodes);
     if !is_of_nodes {
@@ -243,7 +250,7 @@ fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, Stri
 fn provider(scope: &Scope<'_>) -> CryptoProvider {
     let (mut provider, wanted) = (aws_lc_rs::default_provider(), scope.list("ssl.cipher.suites"));
     provider.cipher_suites.retain(|suite| {
-        // Java has IANA's names.
+        // Kafka configs use the IANA cipher suite names.
         let name = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
         wanted.is_empty() || wanted.contains(&name.as_str())
     });
@@ -257,5 +264,5 @@ fn versions(scope: &Scope<'_>) -> Vec<&'static SupportedProtocolVersion> {
 }
 
 fn unusable(error: impl std::fmt::Display) -> String {
-    format!("its key and certificates are of no use: {error}")
+    format!("the key or certificates are unusable: {error}")
 }

@@ -1,4 +1,5 @@
-//! The secret side of delegation tokens (KIP-48): a token's HMAC is made from its id, and is its password.
+//! The cryptography of delegation tokens (KIP-48). A token's password is the HMAC of its id under the cluster's secret
+//! key.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use engine::metadata::scram::ScramMechanism;
@@ -6,17 +7,17 @@ use engine::metadata::tokens::DelegationToken;
 
 use super::scope::Scope;
 
-/// `delegation.token.secret.key`, and how long tokens live.
+/// The `delegation.token.secret.key`, with the token lifetime settings.
 pub struct TokenKey {
     key: Vec<u8>,
-    /// Without being renewed, in milliseconds.
+    /// How long a token stays valid without renewal, in milliseconds.
     pub period_ms: i64,
-    /// At most, in milliseconds.
+    /// Maximum lifetime of a token including renewals, in milliseconds.
     pub lifetime_ms: i64,
 }
 
 impl TokenKey {
-    /// `None` if there are no tokens.
+    /// Reads the token configs. Returns `None` if no secret key is set, which disables delegation tokens.
     pub fn new(scope: &Scope<'_>) -> Option<TokenKey> {
         Some(TokenKey {
             key: scope.text("delegation.token.secret.key")?.into(),
@@ -25,23 +26,23 @@ impl TokenKey {
         })
     }
 
-    /// That of the token with this id.
+    /// Computes the HMAC of the token with this `id`.
     pub fn hmac(&self, id: &str) -> Vec<u8> {
         ScramMechanism::Sha512.hmac(&self.key, id.as_bytes())
     }
 
-    /// Whether the token was made with this key: another key ends all tokens.
+    /// Returns true if `token` was issued with this key. Changing the key invalidates all tokens.
     pub fn has_made(&self, id: &str, token: &DelegationToken) -> bool {
         digest(&self.hmac(id)) == token.digest
     }
 }
 
-/// See [`DelegationToken::digest`].
+/// Computes the SHA-256 hash of a token's HMAC, which is stored as [`DelegationToken::digest`].
 pub fn digest(hmac: &[u8]) -> Vec<u8> {
     ScramMechanism::Sha256.hash(hmac)
 }
 
-/// What a token's holder gives SCRAM.
+/// Returns a token's SCRAM password: its HMAC in Base64.
 pub fn password(hmac: &[u8]) -> String {
     BASE64_STANDARD.encode(hmac)
 }

@@ -1,18 +1,18 @@
-//! Clients that send nonsense: each gets Kafka's error or a closed connection, and no other client notices.
+//! Tests that invalid input gets a Kafka error or a closed connection, without affecting other clients.
 
 use super::broker::{Broker, Folder};
 use super::client::{Client, produce_request};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec};
 
-/// How much more memory the broker may hold after all of it.
+/// Maximum growth of the broker's resident memory over all invalid requests.
 const GROWTH_BYTES: u64 = 96 << 20;
 
 fn framed(body: &[u8]) -> Vec<u8> {
     [&i32::try_from(body.len()).expect("short").to_be_bytes()[..], body].concat()
 }
 
-/// A request's header (correlation id 9, client "p"; no tagged fields if flexible), then `body`.
+/// Builds a request frame with correlation id 9, client id "p", no tagged fields and `body`.
 fn request(api_key: i16, version: i16, flexible: bool, body: &[u8]) -> Vec<u8> {
     let mut bytes = [&api_key.to_be_bytes()[..], &version.to_be_bytes(), &[0, 0, 0, 9, 0, 1, b'p']].concat();
     if flexible {
@@ -22,7 +22,7 @@ fn request(api_key: i16, version: i16, flexible: bool, body: &[u8]) -> Vec<u8> {
     framed(&bytes)
 }
 
-/// (what it is, what is sent): all of it closes the connection.
+/// Returns inputs that must close the connection, each with a description.
 fn refused() -> Vec<(&'static str, Vec<u8>)> {
     let claims = [0x7f, 0xff, 0xff, 0xff];
     vec![
@@ -60,14 +60,14 @@ fn batch() -> BatchBuilder {
     batch
 }
 
-/// (what it is, the batch, the error).
+/// Returns invalid batches as (description, bytes, expected error).
 fn bad_batches() -> Vec<(&'static str, Vec<u8>, ErrorCode)> {
     let spoilt = |at: usize, byte: u8| {
         let mut bytes = batch().finish();
         bytes[at] ^= byte;
         bytes
     };
-    // Much in a few kilobytes, which is checked however much it is.
+    // A few kilobytes that decompress to 80 MiB must still be validated.
     let mut bomb = BatchBuilder::new().codec(Codec::Zstd);
     bomb.append(-1, None, Some(&vec![0; 80 << 20]), &[]);
     let mut bomb = bomb.finish();
@@ -90,7 +90,7 @@ fn bad_batches() -> Vec<(&'static str, Vec<u8>, ErrorCode)> {
     ]
 }
 
-/// A client that sends only what is right, and must notice nothing.
+/// A well-behaved client that must be unaffected by the others.
 struct Bystander {
     client: Client,
     sent: Vec<Vec<u8>>,
@@ -98,8 +98,8 @@ struct Bystander {
 
 impl Bystander {
     fn new(broker: &Broker) -> Bystander {
-        let mut client = Client::connect(broker.address).expect("it listens");
-        assert_eq!(client.create_topic().expect("an answer"), 0);
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
+        assert_eq!(client.create_topic().expect("the broker responds"), 0);
         Bystander { client, sent: Vec::new() }
     }
 
@@ -111,25 +111,25 @@ impl Bystander {
     }
 
     fn finds_its_records(&mut self) {
-        assert_eq!(self.client.consume().expect("an answer"), self.sent);
+        assert_eq!(self.client.consume().expect("the broker responds"), self.sent);
     }
 }
 
 #[test]
 fn what_is_no_request_closes_its_connection_and_nothing_else() {
     let folder = Folder::new("bad-frames");
-    let broker = Broker::start(&folder, "").expect("it starts");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
     let before = broker.resident_bytes();
     for (what, bytes) in refused() {
-        let mut client = Client::connect(broker.address).expect("it listens");
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
         client.send(&bytes).unwrap_or_else(|error| panic!("{what}: {error}"));
         let answer = client.receive().unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(answer, None, "{what}");
         bystander.goes_on(what);
     }
     let grown = broker.resident_bytes().saturating_sub(before);
-    assert!(grown < GROWTH_BYTES, "{grown} bytes more");
+    assert!(grown < GROWTH_BYTES, "resident memory grew by {grown} bytes");
     bystander.finds_its_records();
     assert!(broker.stop().status.success());
 }
@@ -137,9 +137,9 @@ fn what_is_no_request_closes_its_connection_and_nothing_else() {
 #[test]
 fn bad_batches_get_kafkas_errors_and_the_connection_goes_on() {
     let folder = Folder::new("bad-batches");
-    let broker = Broker::start(&folder, "").expect("it starts");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
-    let mut client = Client::connect(broker.address).expect("it listens");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
     for (what, batch, error) in bad_batches() {
         let answer = client.produce_batch(batch).unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(answer, (error.code(), -1), "{what}");
@@ -152,11 +152,11 @@ fn bad_batches_get_kafkas_errors_and_the_connection_goes_on() {
 #[test]
 fn slow_and_silent_clients_hold_up_nobody() {
     let folder = Folder::new("slow");
-    let broker = Broker::start(&folder, "").expect("it starts");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
 
-    // Byte by byte, with others' requests in between; in the end it is answered like any other.
-    let mut slow = Client::connect(broker.address).expect("it listens");
+    // A request sent byte by byte, between other clients' requests, gets a normal response.
+    let mut slow = Client::connect(broker.address).expect("the broker is listening");
     let bytes = slow.frame(&produce_request(batch().finish()), 12);
     for (number, byte) in bytes.iter().enumerate() {
         slow.send(&[*byte]).expect("the broker reads");
@@ -164,23 +164,23 @@ fn slow_and_silent_clients_hold_up_nobody() {
             bystander.goes_on("a byte of a slow request");
         }
     }
-    assert!(slow.receive().expect("an answer").is_some());
+    assert!(slow.receive().expect("the broker responds").is_some());
     bystander.sent.push(b"bad".to_vec());
 
-    // The largest requests that are allowed, announced and never sent: more than there is memory for.
+    // Announce maximum-size requests, more than fit in memory, and never send them.
     let mut silent = Vec::new();
     for _ in 0..16 {
-        let mut client = Client::connect(broker.address).expect("it listens");
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
         client.send(&(100_i32 << 20).to_be_bytes()).expect("the broker reads");
         silent.push(client);
     }
-    // So often that the broker has read them all on the way.
+    // Make enough round trips for the broker to have read all the size prefixes.
     (0..64).for_each(|_| bystander.goes_on("announcements"));
 
-    // Some say nothing, some part of a size, some part of a request.
+    // Clients that stop before sending anything, within the size prefix or within the request.
     let parts: [&[u8]; 4] = [&[], &[0, 0], &[0, 0, 0, 100], &bytes[..bytes.len() / 2]];
     for number in 0..128 {
-        let mut client = Client::connect(broker.address).expect("it listens");
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
         client.send(parts[number % parts.len()]).expect("the broker reads");
         silent.push(client);
     }

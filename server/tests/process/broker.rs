@@ -1,4 +1,4 @@
-//! A broker's process, and the folder that is its own.
+//! Runs a broker as a child process with its own temporary directory.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -7,14 +7,14 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Longer than any start or stop takes on a machine that does much else.
+/// Timeout for waiting on a broker, long enough for a heavily loaded machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(5);
 
-/// What the broker writes for each fault that `CORELOG_FAULT` injects.
+/// The message that the broker logs for each fault injected by `CORELOG_FAULT`.
 pub(crate) const INJECTED: &str = "a fault is injected";
 
-/// A folder for one test, on the disk of the build and not in memory; removed when the test has passed.
+/// A test's temporary directory, on the build disk rather than in memory. It is kept if the test fails.
 pub(crate) struct Folder(PathBuf);
 
 impl Folder {
@@ -46,29 +46,29 @@ impl Drop for Folder {
 pub(crate) struct Broker {
     child: Child,
     log: PathBuf,
-    /// Where it listens.
+    /// The address of the client listener.
     pub(crate) address: SocketAddr,
 }
 
-/// A broker that has ended.
+/// The exit status and log of a broker process.
 #[derive(Debug)]
 pub(crate) struct Ended {
-    /// How.
+    /// The process's exit status.
     pub(crate) status: ExitStatus,
-    /// All that it has said.
+    /// Everything the process wrote to stderr.
     pub(crate) log: String,
 }
 
 impl Ended {
-    /// Whether it ended by itself and said that something is wrong; a panic or a signal is neither.
+    /// Returns true if the broker exited with status 1 and an error message, rather than by a panic or signal.
     pub(crate) fn failed_orderly(&self) -> bool {
         self.status.code() == Some(1) && self.log.contains("corelog: ")
     }
 }
 
-/// The broker's command; flags that come later win over none of these.
+/// Returns the base command for a one-core broker. Flags added later cannot override these.
 pub(crate) fn command(folder: &Folder) -> Command {
-    let core = core_affinity::get_core_ids().expect("the machine tells its cores")[0].id;
+    let core = core_affinity::get_core_ids().expect("the CPU list is available")[0].id;
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &core.to_string(), "--memory", "64MiB", "--journal", "16MiB", "--data-dir"]);
     command.arg(folder.data()).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());
@@ -76,7 +76,7 @@ pub(crate) fn command(folder: &Folder) -> Command {
 }
 
 impl Broker {
-    /// Starts a broker under the rules of `CORELOG_FAULT`, or says how it ended before it listened.
+    /// Starts a broker with `CORELOG_FAULT` set to `faults`. Returns an error if it exits before listening.
     pub(crate) fn start(folder: &Folder, faults: &str) -> Result<Broker, Ended> {
         let mut command = command(folder);
         Broker::spawn(
@@ -89,37 +89,37 @@ impl Broker {
         let log = folder.path("log");
         let output = File::create(&log).expect("the folder is writable");
         let mut child = command.stdout(Stdio::null()).stderr(output).spawn().expect("the broker's binary runs");
-        let ended = |status| Ended { status, log: fs::read_to_string(&log).expect("its log") };
-        let address = await_some("a start", || {
-            if let Some(status) = child.try_wait().expect("its status") {
+        let ended = |status| Ended { status, log: fs::read_to_string(&log).expect("the broker's log is readable") };
+        let address = await_some("the broker to start", || {
+            if let Some(status) = child.try_wait().expect("the process status is available") {
                 return Some(Err(ended(status)));
             }
-            listening(&fs::read_to_string(&log).expect("its log")).map(Ok)
+            listening(&fs::read_to_string(&log).expect("the broker's log is readable")).map(Ok)
         })?;
         Ok(Broker { child, log, address })
     }
 
-    /// All that it has said so far.
+    /// Returns the broker's log so far.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log).expect("its log")
+        fs::read_to_string(&self.log).expect("the broker's log is readable")
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the broker to exit.
     pub(crate) fn stop(self) -> Ended {
         terminate(&self.child);
         self.end()
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the broker to exit.
     pub(crate) fn end(mut self) -> Ended {
-        let status = await_some("an end", || self.child.try_wait().expect("its status"));
+        let status = await_some("the process to exit", || self.child.try_wait().expect("the process status is available"));
         Ended { status, log: self.log() }
     }
 
-    /// Bytes of memory that are its own.
+    /// Returns the broker's anonymous resident memory (`RssAnon`) in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("it runs");
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("Linux tells it").to_owned();
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("the process runs");
+        let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("the process status has an RssAnon line").to_owned();
         line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a number") << 10
     }
 }
@@ -131,26 +131,26 @@ impl Drop for Broker {
     }
 }
 
-/// Asks a broker to stop.
+/// Sends SIGTERM to a broker.
 pub(crate) fn terminate(child: &Child) {
-    let sent = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().expect("there is kill");
-    assert!(sent.success(), "the process is there until it is waited for");
+    let sent = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().expect("the kill command runs");
+    assert!(sent.success(), "a child process exists until it is reaped");
 }
 
-/// The address of the line that ends the start.
+/// Returns the listener address from the log, or `None` if startup has not finished.
 pub(crate) fn listening(log: &str) -> Option<SocketAddr> {
     let (_, rest) = log.split_once("listening on ")?;
     rest.split_once([',', ' '])?.0.parse().ok()
 }
 
-/// Asks until there is an answer.
+/// Calls `poll` until it returns a value. Panics after `TIMEOUT`.
 pub(crate) fn await_some<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(Instant::now() < deadline, "{what} does not come");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         thread::sleep(TICK);
     }
 }

@@ -1,4 +1,4 @@
-//! A blocking client: Kafka's frames over a socket.
+//! A minimal blocking Kafka client for tests.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,7 +14,8 @@ use engine::protocol::messages::{
 use engine::protocol::{Decoder, Message, Records, Request, ResponseHeader, next_frame, request_frame};
 use engine::record::{BatchBuilder, Scratch, batches};
 
-/// Long, but shorter than the broker's own patience with a silent peer (60 s): who waits for that to end is held up.
+/// Socket timeout. It is below the broker's 60 s timeout for unresponsive peers, so a request blocked by such a peer
+/// fails the test.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The topic of all tests, with one partition.
@@ -39,23 +40,24 @@ impl Client {
         Ok(Client { stream, arrived: BytesMut::new(), sent: 0 })
     }
 
-    /// The bytes of a request, whose correlation id is the next one.
+    /// Encodes a request with the next correlation id.
     pub(crate) fn frame<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Vec<u8> {
         self.sent += 1;
-        request_frame(version, self.sent, Some("test"), request).expect("a right request").concat()
+        request_frame(version, self.sent, Some("test"), request).expect("the request encodes").concat()
     }
 
     pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// The next answer's frame; `None` if the broker has closed the connection.
+    /// Returns the next response frame, or `None` if the broker has closed the connection.
     ///
     /// # Errors
-    /// If nothing comes for long, which no test expects.
+    ///
+    /// Fails on a read timeout or another socket error.
     pub(crate) fn receive(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            if let Some(frame) = next_frame(&mut self.arrived, LARGEST_ANSWER).expect("a frame of a bearable size") {
+            if let Some(frame) = next_frame(&mut self.arrived, LARGEST_ANSWER).expect("the response is within the size limit") {
                 return Ok(Some(frame));
             }
             let mut buffer = [0; 16 << 10];
@@ -68,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Sends a request and reads its answer; an error if the connection is lost.
+    /// Sends a request and passes its response to `read`. Fails if the connection is lost.
     pub(crate) fn ask<'a, R: Request<'a>, T>(
         &mut self,
         request: &R,
@@ -80,9 +82,9 @@ impl Client {
         let frame = self.receive()?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let mut decoder = Decoder::new(&frame);
         let header = ResponseHeader::decode(&mut decoder, R::API_KEY, version).expect("a header");
-        assert_eq!(header.correlation_id, self.sent, "the answer to this request");
-        let response = <R::Response<'_> as Message<'_>>::decode(&mut decoder, version).expect("an answer");
-        decoder.finish().expect("nothing follows the answer");
+        assert_eq!(header.correlation_id, self.sent, "the correlation id must match the request");
+        let response = <R::Response<'_> as Message<'_>>::decode(&mut decoder, version).expect("the response decodes");
+        decoder.finish().expect("the response has no trailing bytes");
         Ok(read(response))
     }
 
@@ -93,7 +95,7 @@ impl Client {
         self.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code)
     }
 
-    /// Produces one record with acks=all; gives the error code and the offset.
+    /// Produces one record with `acks=all`. Returns the error code and offset.
     pub(crate) fn produce(&mut self, value: &[u8]) -> io::Result<(i16, i64)> {
         let mut batch = BatchBuilder::new();
         batch.append(-1, None, Some(value), &[]);
@@ -140,7 +142,7 @@ pub(crate) fn produce_request(batch: Vec<u8>) -> ProduceRequest<'static> {
     ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
 }
 
-/// Adds the values after those already there.
+/// Appends the record values in `bytes` to `values`, skipping offsets already present.
 fn read_values(bytes: &[u8], values: &mut Vec<Vec<u8>>) {
     let mut scratch = Scratch::new();
     for batch in batches(bytes) {

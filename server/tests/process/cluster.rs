@@ -1,4 +1,4 @@
-//! Clusters of processes, and each way out that the README names, by the commands that it names.
+//! Tests multi-process clusters, including the procedures and commands of server/docs/recovery.md.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,7 +23,8 @@ use crate::broker::{Folder, await_some, command, listening, terminate};
 use crate::client::{Client, TOPIC};
 use crate::security::{corelog, put};
 
-/// Nodes by their numbers, which are their ids unless flags say otherwise. Each has an address of its own, so that no port is fought for.
+/// A cluster of broker processes. A node's number is its id unless `--node-id` is given. Each node has its own loopback
+/// address to avoid port conflicts.
 struct Cluster {
     name: u8,
     nodes: BTreeMap<u8, Child>,
@@ -37,7 +38,7 @@ impl Drop for Cluster {
         while let Some(number) = self.nodes.keys().next().copied() {
             self.kill(number);
         }
-        // Who reads a failed run elsewhere has no folders to look into.
+        // Print the logs on failure, since the directories of a CI run are not accessible.
         for log in self.folders.iter().map(|folder| folder.path("log")).filter(|_| std::thread::panicking()) {
             println!("--- {}\n{}", log.display(), fs::read_to_string(&log).unwrap_or_default());
         }
@@ -89,7 +90,7 @@ impl Cluster {
     }
 
     fn log(&self, number: u8) -> String {
-        fs::read_to_string(self.folders[number as usize].path("log")).expect("its log")
+        fs::read_to_string(self.folders[number as usize].path("log")).expect("the broker's log is readable")
     }
 
     fn await_said(&self, number: u8, words: &str) {
@@ -98,8 +99,8 @@ impl Cluster {
 
     fn await_ready(&mut self, number: u8) {
         await_some(&format!("the start of node {number}"), || {
-            let status = self.nodes.get_mut(&number).expect("it was started").try_wait().expect("its status");
-            assert_eq!(status, None, "node {number} has ended: {}", self.log(number));
+            let status = self.nodes.get_mut(&number).expect("the node was started").try_wait().expect("the process status is available");
+            assert_eq!(status, None, "node {number} has exited: {}", self.log(number));
             listening(&self.log(number))
         });
     }
@@ -110,26 +111,26 @@ impl Cluster {
     }
 
     fn kill(&mut self, number: u8) {
-        self.nodes.get_mut(&number).expect("it runs").kill().ok();
+        self.nodes.get_mut(&number).expect("the process runs").kill().ok();
         self.await_end(number);
     }
 
     fn await_end(&mut self, number: u8) {
-        let node = self.nodes.get_mut(&number).expect("it was started");
-        await_some("an end", || node.try_wait().expect("its status"));
+        let node = self.nodes.get_mut(&number).expect("the node was started");
+        await_some("the process to exit", || node.try_wait().expect("the process status is available"));
         self.nodes.remove(&number);
     }
 
     fn lose_disk(&mut self, number: u8) {
         self.kill(number);
-        fs::remove_dir_all(self.folders[number as usize].data()).expect("it had one");
+        fs::remove_dir_all(self.folders[number as usize].data()).expect("the data directory exists");
     }
 
-    /// What a command says: on its output if it succeeds.
+    /// Runs `corelog` and returns its stdout on success or its stderr on failure.
     fn run(&self, words: &[&str]) -> Result<String, String> {
         let output =
-            Command::new(env!("CARGO_BIN_EXE_corelog")).args(words).stdin(Stdio::null()).output().expect("it runs");
-        let text = |bytes| String::from_utf8(bytes).expect("text");
+            Command::new(env!("CARGO_BIN_EXE_corelog")).args(words).stdin(Stdio::null()).output().expect("the process runs");
+        let text = |bytes| String::from_utf8(bytes).expect("valid UTF-8");
         if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
@@ -142,7 +143,7 @@ impl Cluster {
         await_some(what, || status().filter(&holds))
     }
 
-    /// Tries a change of voters until the node that it is about is heard, or is not any more.
+    /// Retries a voter change until it succeeds, since the controller may not yet have seen the node start or stop.
     fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
         let is_done = || {
             let said = self.operate(through, words).unwrap_or_else(|why| why);
@@ -152,7 +153,7 @@ impl Cluster {
     }
 
     fn client(&self, number: u8) -> Client {
-        Client::connect(self.of_clients(number)).expect("it listens")
+        Client::connect(self.of_clients(number)).expect("the broker is listening")
     }
 
     fn create_topic(&self, replicas: &[i32]) {
@@ -165,10 +166,10 @@ impl Cluster {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        assert_eq!(self.client(0).ask(&request, 7, |response| response.topics[0].error_code).expect("an answer"), 0);
+        assert_eq!(self.client(0).ask(&request, 7, |response| response.topics[0].error_code).expect("the broker responds"), 0);
     }
 
-    /// The leader that runs, by what that node says.
+    /// Returns the partition's leader according to node `through`, if that leader is running.
     fn leader(&self, through: u8) -> Option<u8> {
         let request = MetadataRequest { topics: None, ..Default::default() };
         let leader =
@@ -182,11 +183,12 @@ impl Cluster {
         });
     }
 
-    /// Appends one more, and gives all before it. A try that was refused may have been appended all the same.
+    /// Produces a sentinel and returns all other values. Duplicates are removed, because a failed attempt may still
+    /// have been appended.
     fn values(&self, through: u8) -> Vec<String> {
         self.produce(through, b"end");
-        let values = self.client(await_some("a leader", || self.leader(through))).consume().expect("its records");
-        let mut values: Vec<String> = values.into_iter().map(|value| String::from_utf8(value).expect("text")).collect();
+        let values = self.client(await_some("a leader", || self.leader(through))).consume().expect("the fetch succeeds");
+        let mut values: Vec<String> = values.into_iter().map(|value| String::from_utf8(value).expect("valid UTF-8")).collect();
         values.retain(|value| value != "end");
         values.dedup();
         values
@@ -248,7 +250,7 @@ fn a_leader_is_killed_and_comes_back_with_a_blank_disk() {
     let mut cluster = Cluster::of_three(1, &[0, 1, 2]);
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
-    cluster.await_status(1, "a short ISR", |status| {
+    cluster.await_status(1, "the ISR to shrink", |status| {
         status["under_replicated"] == 1 && status["nodes"][0]["state"] == "fenced"
     });
     let table = cluster.operate(1, &["status"]).expect("a table");
@@ -257,15 +259,15 @@ fn a_leader_is_killed_and_comes_back_with_a_blank_disk() {
         "{table}"
     );
     let is_refused = || cluster.operate(1, &["status", "--json"]).is_ok_and(|it| it.contains("\"metadata_lag\":null"));
-    await_some("a silent voter", || is_refused().then_some(()));
-    let refusal = cluster.operate(1, &["remove-controller", "2"]).expect_err("one of two would be down");
+    await_some("an unresponsive voter", || is_refused().then_some(()));
+    let refusal = cluster.operate(1, &["remove-controller", "2"]).expect_err("one of the two remaining voters would be down");
     assert!(refusal.contains("no majority"), "{refusal}");
 
     cluster.restart(0);
     cluster.await_said(0, "joins without a vote");
     cluster.await_voters(1, &["replace-disk", "0"], "[0, 1, 2]");
-    cluster.await_status(1, "a whole cluster", is_whole);
-    // Now it takes the new disk's vote to fence this one.
+    cluster.await_status(1, "a healthy cluster", is_whole);
+    // Fencing node 1 now requires the vote of the replaced disk.
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first", "second"]);
 }
@@ -276,7 +278,7 @@ fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
     cluster.restart(0);
     cluster.create_topic(&[0]);
     cluster.produce(0, b"first");
-    let id = cluster.await_status(0, "a lone broker", is_whole)["cluster_id"].clone();
+    let id = cluster.await_status(0, "a healthy single-node broker", is_whole)["cluster_id"].clone();
     cluster.kill(0);
     cluster.listed = vec![0];
     (0..3).for_each(|number| cluster.restart(number));
@@ -290,18 +292,18 @@ fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
         .await_status(2, "a leaderless partition", |status| status["leaderless"] == 1 && status["controller"].is_i64());
     assert_eq!(status["cluster_id"], id);
 
-    // Those that had no part in the founding can go on alone too. Two that both do stay apart.
+    // Voters added after bootstrap can also run force-standalone. Two that both do so must stay separate.
     (1..3).for_each(|number| cluster.kill(number));
     cluster.listed = vec![1, 2];
     for number in 1..3 {
         let (data, confirm) =
             (cluster.folders[number as usize].data(), format!("--confirm={}", id.as_str().expect("an id")));
-        cluster.run(&["metadata", "force-standalone", &data.display().to_string(), &confirm]).expect("it is a voter");
+        cluster.run(&["metadata", "force-standalone", &data.display().to_string(), &confirm]).expect("force-standalone succeeds on a voter");
         cluster.restart(number);
     }
     cluster.await_said(1, "only one of the two can be kept");
     (1..3)
-        .for_each(|number| drop(cluster.await_status(number, "its own rule", |status| status["controller"] == number)));
+        .for_each(|number| drop(cluster.await_status(number, "the node to be its own controller", |status| status["controller"] == number)));
 }
 
 #[test]
@@ -328,20 +330,20 @@ fn the_first_node_of_a_grown_cluster_founds_no_second_one_on_a_blank_disk() {
 #[test]
 fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back() {
     let mut cluster = Cluster::of_three(3, &[0, 1, 2]);
-    let id = cluster.await_status(0, "a whole cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    let id = cluster.await_status(0, "a healthy cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
     (0..3).for_each(|number| cluster.kill(number));
     let data = cluster.folders[0].data().display().to_string();
-    let refusal = cluster.run(&["metadata", "force-standalone", &data]).expect_err("nothing is typed");
+    let refusal = cluster.run(&["metadata", "force-standalone", &data]).expect_err("the command requires confirmation");
     assert!(refusal.contains("nothing is changed"), "{refusal}");
-    let refusal = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("it has entries");
+    let refusal = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("the metadata log has entries");
     assert!(refusal.contains("force-standalone"), "{refusal}");
-    cluster.run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")]).expect("it is a voter");
+    cluster.run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")]).expect("force-standalone succeeds on a voter");
     cluster.restart(0);
     cluster.await_status(0, "a leader", |status| {
         status["controller"] == 0 && status["unhealthy_partitions"][0]["leader"] == 0
     });
 
-    // They are a majority of the quorum that was.
+    // These two nodes are a majority of the old quorum.
     (1..3).for_each(|number| cluster.start(number, &[]));
     for number in 1..3 {
         cluster.await_end(number);
@@ -350,24 +352,24 @@ fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back(
     (1..3).for_each(|number| cluster.restart(number));
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
-    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_whole);
     cluster.produce(0, b"second");
     cluster.kill(0);
     assert_eq!(cluster.values(1), ["first", "second"]);
 }
 
-/// Node 2 has the last seat, and a second record that node 1, which is down, lacks.
+/// Returns a cluster in which node 2 is the only electable replica. Node 1 is down and does not have the second record.
 fn with_last_seat(name: u8) -> Cluster {
     let mut cluster = Cluster::of_three(name, &[2, 1]);
     cluster.kill(1);
     cluster.produce(0, b"second");
-    cluster.await_status(0, "a short ISR", |status| status["under_replicated"] == 1);
+    cluster.await_status(0, "the ISR to shrink", |status| status["under_replicated"] == 1);
     cluster
 }
 
 fn elect_uncleanly(cluster: &Cluster) {
     let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
-    cluster.client(0).ask(&request, 2, |_| ()).expect("an answer");
+    cluster.client(0).ask(&request, 2, |_| ()).expect("the broker responds");
 }
 
 #[test]
@@ -377,9 +379,9 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
     cluster.restart(1);
     cluster.await_status(0, "a leaderless partition", |status| status["leaderless"] == 1);
 
-    // It is only not mounted.
+    // Simulate an unmounted disk.
     let (data, unmounted) = (cluster.folders[2].data(), cluster.folders[2].path("unmounted"));
-    fs::rename(&data, &unmounted).expect("it is there");
+    fs::rename(&data, &unmounted).expect("the path exists");
     cluster.start(2, &[]);
     cluster.await_said(2, "Give it its own directory back");
     cluster.lose_disk(2);
@@ -387,10 +389,10 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
 
     elect_uncleanly(&cluster);
     assert_eq!(cluster.values(0), ["first"]);
-    // What the old disk has beyond that is void.
-    fs::rename(&unmounted, &data).expect("it is there");
+    // The old disk's extra record must be discarded when it returns.
+    fs::rename(&unmounted, &data).expect("the path exists");
     cluster.restart(2);
-    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_whole);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first"]);
 }
@@ -411,16 +413,16 @@ fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
     let mut cluster = Cluster::of_three(8, &[2, 1]);
     let (data, copy) = (cluster.folders[2].data(), cluster.folders[2].path("copy"));
     cluster.kill(2);
-    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("it runs").success());
+    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("the process runs").success());
     cluster.restart(2);
-    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_whole);
     cluster.produce(0, b"second");
     cluster.lose_disk(2);
-    fs::rename(&copy, &data).expect("it is there");
-    cluster.run(&["cluster", "mark-restored", &data.display().to_string()]).expect("it is stopped");
+    fs::rename(&copy, &data).expect("the path exists");
+    cluster.run(&["cluster", "mark-restored", &data.display().to_string()]).expect("mark-restored succeeds on a stopped node");
     cluster.restart(2);
     cluster.await_voters(0, &["replace-disk", "2"], "[0, 1, 2]");
-    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_whole);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first", "second"]);
 }
@@ -428,17 +430,17 @@ fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
 #[test]
 fn a_cluster_whose_voters_are_all_marked_as_restored_still_has_its_metadata() {
     let mut cluster = Cluster::of_three(12, &[0, 1, 2]);
-    let id = cluster.await_status(0, "a whole cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    let id = cluster.await_status(0, "a healthy cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
     (0..3).for_each(|number| cluster.kill(number));
     let data = [0, 1, 2].map(|number| cluster.folders[number].data().display().to_string());
     for number in [0, 1, 2, 0] {
-        cluster.run(&["cluster", "mark-restored", &data[number]]).expect("it is stopped");
+        cluster.run(&["cluster", "mark-restored", &data[number]]).expect("mark-restored succeeds on a stopped node");
     }
     cluster.start(0, &[]);
     cluster.await_said(0, "journals are read");
     cluster.kill(0);
 
-    cluster.run(&["metadata", "force-standalone", &data[0], &format!("--confirm={id}")]).expect("it was a voter");
+    cluster.run(&["metadata", "force-standalone", &data[0], &format!("--confirm={id}")]).expect("force-standalone succeeds on a former voter");
     cluster.restart(0);
     for number in 1..3 {
         cluster.start(number, &[]);
@@ -458,7 +460,7 @@ fn a_voter_comes_back_under_another_address() {
     let moved = cluster.address(3, 14_001).to_string();
     cluster.start(2, &["--cluster-listen", &moved, "--cluster-advertise", &moved]);
     cluster.await_ready(2);
-    cluster.await_status(0, "a whole cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_whole);
     cluster.kill(0);
     assert_eq!(cluster.values(1), ["first", "second"]);
 }
@@ -467,8 +469,8 @@ fn a_voter_comes_back_under_another_address() {
 fn a_second_node_with_an_id_is_told_so_and_disturbs_nobody() {
     let mut cluster = Cluster::of_three(5, &[1]);
     let advertised = cluster.address(3, 14_001).to_string();
-    let controller = cluster.await_status(0, "a whole cluster", is_whole)["controller"].as_i64().expect("there is one");
-    // The active controller's id and another; one of them is the leader's.
+    let controller = cluster.await_status(0, "a healthy cluster", is_whole)["controller"].as_i64().expect("a controller is active");
+    // Duplicate the active controller's id and one other. One of the two is the partition leader's.
     for id in [controller, if controller == 1 { 0 } else { 1 }] {
         cluster.start(3, &["--node-id", &id.to_string(), "--cluster-advertise", &advertised]);
         cluster.await_said(3, "this broker is not registered yet");
@@ -491,7 +493,7 @@ fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
             (ErrorCode::from_code(told.error_code).expect("a code"), told.controller_id, nodes.collect::<Vec<_>>())
         };
         let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
-        Client::connect(address).expect("it listens").ask(&request, 2, read).expect("an answer")
+        Client::connect(address).expect("the broker is listening").ask(&request, 2, read).expect("the broker responds")
     };
     assert_eq!(describe(cluster.of_clients(0), 2).0, ErrorCode::MismatchedEndpointType);
     for (endpoint, name) in endpoints.into_iter().zip(["one", "other"]) {
@@ -501,17 +503,17 @@ fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
         assert_eq!(nodes, endpoints.map(|it| it.to_string()));
         assert_eq!(describe(endpoint, 1).0, ErrorCode::MismatchedEndpointType);
 
-        let mut client = Client::connect(endpoint).expect("it listens");
+        let mut client = Client::connect(endpoint).expect("the broker is listening");
         let topic =
             CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        assert_eq!(client.ask(&request, 7, |told| told.topics[0].error_code).expect("an answer"), 0);
+        assert_eq!(client.ask(&request, 7, |told| told.topics[0].error_code).expect("the broker responds"), 0);
         let request = DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 10_000, ..Default::default() };
-        assert_eq!(client.ask(&request, 5, |told| told.responses[0].error_code).expect("an answer"), 0);
+        assert_eq!(client.ask(&request, 5, |told| told.responses[0].error_code).expect("the broker responds"), 0);
         let names_topics =
             |told: ApiVersionsResponse<'_>| told.api_keys.iter().any(|it| it.api_key == ApiKey::Metadata.code());
-        assert!(!client.ask(&ApiVersionsRequest::default(), 2, names_topics).expect("an answer"));
-        client.ask(&MetadataRequest::default(), 12, |_| ()).expect_err("its connection is closed");
+        assert!(!client.ask(&ApiVersionsRequest::default(), 2, names_topics).expect("the broker responds"));
+        client.ask(&MetadataRequest::default(), 12, |_| ()).expect_err("a Metadata request must close the connection");
     }
     terminate(&cluster.nodes[&1]);
     cluster.await_end(1);
@@ -528,16 +530,16 @@ fn a_founding_whose_third_never_comes_is_begun_anew_with_two() {
     cluster.start(0, &[]);
     cluster.await_end(0);
     cluster.await_said(0, "empty it on every node to begin anew");
-    (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("it has one"));
+    (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("the data directory exists"));
     (0..2).for_each(|number| cluster.start(number, &[]));
-    cluster.await_status(0, "a whole cluster", |status| is_whole(status) && status["nodes"][1]["id"] == 1);
+    cluster.await_status(0, "a healthy cluster", |status| is_whole(status) && status["nodes"][1]["id"] == 1);
 }
 
 #[test]
 fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
     let (mut cluster, certs) = (Cluster::new(40, &[0, 1, 2]), Folder::new("cluster-certs"));
     let nodes = (0..3).map(|number| format!("--node {}", cluster.of_clients(number).ip())).collect::<Vec<_>>();
-    corelog(&certs, &format!("cert . {} --client admin", nodes.join(" "))).expect("it makes them");
+    corelog(&certs, &format!("cert . {} --client admin", nodes.join(" "))).expect("the certificates are created");
     let path = |name: &str| certs.path(name).display().to_string();
     for number in 0..3 {
         let own = path(&format!("node-{}.pem", cluster.of_clients(number).ip()));
@@ -545,24 +547,24 @@ fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
     }
     let status = format!("cluster status --json -b {} --command-config client-admin.properties", cluster.of_clients(0));
     await_some("three nodes", || corelog(&certs, &status).ok().filter(|json| json.matches("\"up\"").count() == 3));
-    cluster.operate(0, &["status"]).expect_err("it shows nothing to who speaks no TLS");
+    cluster.operate(0, &["status"]).expect_err("a plaintext client must be rejected");
 
     let stores = Stores {
         keys: read_text(&certs.path("client-admin.pem")).ok(),
         password: None,
         trusted: read_text(&certs.path("ca.pem")).ok(),
     };
-    let config = tls::client_config(&stores).expect("they are right").into();
+    let config = tls::client_config(&stores).expect("the TLS stores are valid").into();
     let mut client = rustls::ClientConnection::new(config, NODE_NAME.try_into().expect("a name")).expect("a session");
     let mut socket =
         std::net::TcpStream::connect_timeout(&cluster.address(0, 14_001), std::time::Duration::from_secs(60))
-            .expect("it listens");
-    client.complete_io(&mut socket).expect("the authority has signed it");
+            .expect("the broker is listening");
+    client.complete_io(&mut socket).expect("the certificate is signed by the CA");
     cluster.await_said(0, "lacks the name corelog-node");
 
     let node = cluster.of_clients(2).ip();
-    corelog(&certs, &format!("cert other --node {node}")).expect("it makes another authority");
-    fs::rename(path(&format!("other/node-{node}.pem")), path(&format!("node-{node}.pem"))).expect("it is there");
+    corelog(&certs, &format!("cert other --node {node}")).expect("a second CA is created");
+    fs::rename(path(&format!("other/node-{node}.pem")), path(&format!("node-{node}.pem"))).expect("the path exists");
     cluster.await_said(2, "other nodes would not take the new certificate");
 }
 

@@ -1,7 +1,7 @@
-//! The disk fails under the process: what it has acknowledged is there, nothing is acknowledged after a failed
-//! write or flush, and what is merely slow or short does no harm.
+//! Injects disk faults into a broker process. Acknowledged records must survive, nothing may be acknowledged after a
+//! failed write or flush, and slow or short I/O must be harmless.
 //!
-//! The rules and their counting are those of `engine/src/io/ring/faults.rs`.
+//! Faults are `CORELOG_FAULT` rules of the form `fault:operation:n`, which affect the n-th such operation.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use engine::protocol::ErrorCode;
 use super::broker::{Broker, Ended, Folder, INJECTED};
 use super::client::Client;
 
-/// So large that a record's group is not taken for any other write.
+/// Large enough to tell a record's commit group from other writes by its size.
 const RECORD_BYTES: usize = 64 << 10;
 
 fn value(number: usize) -> Vec<u8> {
@@ -19,11 +19,11 @@ fn value(number: usize) -> Vec<u8> {
     value
 }
 
-/// Produces one record after another until there is no answer; gives how many were acknowledged.
+/// Produces up to `max` records, stopping at the first failure. Returns the number acknowledged.
 fn produce_until_the_end(client: &mut Client, most: usize) -> usize {
     for number in 0..most {
         match client.produce(&value(number)) {
-            // Between a failure and the end of the process.
+            // The disk has failed, but the process has not exited yet.
             Ok((code, _)) if code == ErrorCode::KafkaStorageError.code() => return number,
             Ok(answer) => assert_eq!(answer, (0, number as i64), "record {number}"),
             Err(_) => return number,
@@ -33,17 +33,17 @@ fn produce_until_the_end(client: &mut Client, most: usize) -> usize {
 }
 
 fn values(folder: &Folder) -> Vec<Vec<u8>> {
-    let broker = Broker::start(folder, "").expect("it starts when the disk is sound again");
-    let mut client = Client::connect(broker.address).expect("it listens");
-    let values = client.consume().expect("an answer");
+    let broker = Broker::start(folder, "").expect("the broker starts without faults");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let values = client.consume().expect("the broker responds");
     assert!(broker.stop().status.success());
     values
 }
 
-/// The bytes of the operation that was struck.
+/// Returns the size in bytes of the operation that the fault was injected into.
 fn struck_bytes(log: &str) -> usize {
     let line = log.lines().find(|line| line.contains(INJECTED)).expect("a fault");
-    let (_, result) = line.split_once("result=").expect("its result");
+    let (_, result) = line.split_once("result=").expect("the log line has a result field");
     let result = result.split_whitespace().next().expect("a value");
     result.parse().expect("the kernel did the operation")
 }
@@ -53,9 +53,9 @@ fn nothing_is_acknowledged_after_a_failed_journal_write() {
     let mut records_struck = 0;
     for (fault, number) in [("eio", 24), ("eio", 31), ("ecanceled", 27), ("ecanceled", 40)] {
         let folder = Folder::new("failed-write");
-        let broker = Broker::start(&folder, &format!("{fault}:durable-write:{number}")).expect("the start writes less");
-        let mut client = Client::connect(broker.address).expect("it listens");
-        assert_eq!(client.create_topic().expect("an answer"), 0);
+        let broker = Broker::start(&folder, &format!("{fault}:durable-write:{number}")).expect("startup finishes before the injected fault");
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
+        assert_eq!(client.create_topic().expect("the broker responds"), 0);
         let acknowledged = produce_until_the_end(&mut client, 1000);
         let ended = broker.end();
         assert!(ended.log.contains(INJECTED), "{ended:?}");
@@ -64,19 +64,20 @@ fn nothing_is_acknowledged_after_a_failed_journal_write() {
         let kept = values(&folder);
         let expected: Vec<_> = (0..kept.len()).map(value).collect();
         assert!(kept == expected, "{fault} {number}: the records are those that were sent, in order");
-        // The kernel has written what was struck. If that was a record, it is there and was not acknowledged;
-        // a broker that acknowledged it has left before the next one was written.
+        // The kernel did perform the write that was reported as failed. If it held a record, that record is on disk but
+        // must be unacknowledged. No later record was written, because the broker exited first.
         if struck_bytes(&ended.log) >= RECORD_BYTES {
             records_struck += 1;
-            assert_eq!(kept.len(), acknowledged + 1, "{fault} {number}: the struck record was not acknowledged");
+            assert_eq!(kept.len(), acknowledged + 1, "{fault} {number}: the record whose write failed must not be acknowledged");
         } else {
             assert!(kept.len() >= acknowledged, "{fault} {number}: {acknowledged} acknowledged, {}", kept.len());
         }
     }
-    assert!(records_struck > 0, "no record's write was ever struck");
+    assert!(records_struck > 0, "no fault hit the write of a record");
 }
 
-/// Runs a broker whose n-th flush fails through start, load and stop; `None` if there were not so many.
+/// Starts, loads and stops a broker whose `number`-th flush fails. Returns its exit and the acknowledged record count,
+/// or `None` if it made fewer flushes.
 fn with_failing_flush(folder: &Folder, number: usize) -> Option<(Ended, usize)> {
     let (ended, acknowledged) = match Broker::start(folder, &format!("eio:sync:{number}")) {
         Err(ended) => (ended, 0),
@@ -104,14 +105,14 @@ fn a_failed_flush_ends_the_process_and_loses_nothing() {
         let folder = Folder::new("failed-flush");
         let Some((ended, acknowledged)) = with_failing_flush(&folder, number) else { break };
         struck += 1;
-        // No record depends on that file.
+        // No record depends on meta.properties, so failing to write it is not fatal.
         let is_of_none = ended.status.success() && ended.log.contains("meta.properties cannot be written");
         assert!(is_of_none || ended.failed_orderly(), "flush {number}: {ended:?}");
         let kept = if acknowledged > 0 { values(&folder) } else { Vec::new() };
         assert!(kept.len() >= acknowledged, "flush {number}: {} of {acknowledged}", kept.len());
         assert!(kept.iter().enumerate().all(|(number, kept)| *kept == value(number)));
     }
-    assert!(struck >= 4, "a start, segments and a stop flush more often than {struck} times");
+    assert!(struck >= 4, "only {struck} flushes were tested");
 }
 
 #[test]
@@ -119,15 +120,15 @@ fn short_writes_and_delays_are_survived() {
     let folder = Folder::new("short-and-slow");
     let rules = "short:durable-write:6,short:durable-write:15,short:durable-write:16,short:write:20,short:write:30,\
                  short:read:2,delay:durable-write:18,delay:write:25,delay:sync:4";
-    let broker = Broker::start(&folder, rules).expect("it starts");
-    let mut client = Client::connect(broker.address).expect("it listens");
-    assert_eq!(client.create_topic().expect("an answer"), 0);
+    let broker = Broker::start(&folder, rules).expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
     assert_eq!(produce_until_the_end(&mut client, 64), 64, "{}", broker.log());
     let ended = broker.stop();
     assert!(ended.status.success(), "{ended:?}");
     for fault in ["Short", "Delay"] {
         let struck = ended.log.lines().filter(|line| line.contains(INJECTED) && line.contains(fault)).count();
-        assert!(struck >= 2, "{fault} struck {struck} times: {}", ended.log);
+        assert!(struck >= 2, "{fault} was injected only {struck} times: {}", ended.log);
     }
     assert!(values(&folder).into_iter().eq((0..64).map(value)));
 }
@@ -136,7 +137,7 @@ fn short_writes_and_delays_are_survived() {
 fn a_broker_whose_journal_or_metadata_is_removed_ends() {
     for removed in ["@journal", "@metadata"] {
         let folder = Folder::new("removed");
-        let broker = Broker::start(&folder, "").expect("it starts");
+        let broker = Broker::start(&folder, "").expect("the broker starts");
         fs::remove_dir_all(folder.data().join(removed)).expect("the folder is writable");
         let ended = broker.end();
         assert!(ended.failed_orderly() && ended.log.contains("removed under this broker"), "{removed}: {ended:?}");

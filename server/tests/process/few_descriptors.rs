@@ -1,4 +1,5 @@
-//! 256 file descriptors, soft and hard, and more written partitions and connections than that; and little address space.
+//! Tests a broker under resource limits: more partitions and connections than its 256 file descriptors, and a small
+//! address space.
 
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
@@ -20,12 +21,12 @@ const DESCRIPTORS: usize = 256;
 const PARTITIONS: i32 = 300;
 /// Partitions that one request writes.
 const AT_ONCE: i32 = 50;
-/// Some 24 MB in all: more than the journal and the memory for what is in no segment yet.
+/// Records per partition. The total of about 24 MB exceeds both the journal and the memory for undrained records.
 const ROUNDS: i64 = 4;
 const RECORD_BYTES: usize = 20_000;
 
 fn start(folder: &Folder) -> Broker {
-    start_under(folder, &format!("ulimit -n {DESCRIPTORS}")).expect("it starts")
+    start_under(folder, &format!("ulimit -n {DESCRIPTORS}")).expect("the broker starts")
 }
 
 fn start_under(folder: &Folder, limit: &str) -> Result<Broker, Ended> {
@@ -42,10 +43,10 @@ fn create(client: &mut Client) {
         CreatableTopic { name: TOPIC.into(), num_partitions: PARTITIONS, replication_factor: 1, ..Default::default() };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
     let made = client.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
-    assert_eq!(made.expect("an answer"), 0);
+    assert_eq!(made.expect("the broker responds"), 0);
 }
 
-/// Produces a record to each of these partitions; all must be taken.
+/// Produces one record to each partition and asserts that all succeed.
 fn produce(client: &mut Client, partitions: std::ops::Range<i32>) {
     let mut batch = BatchBuilder::new();
     batch.append(-1, None, Some(&[7; RECORD_BYTES]), &[]);
@@ -57,7 +58,7 @@ fn produce(client: &mut Client, partitions: std::ops::Range<i32>) {
     let errors = client.ask(&request, 12, |response: ProduceResponse<'_>| {
         response.responses[0].partition_responses.iter().map(|part| part.error_code).collect::<Vec<_>>()
     });
-    let errors = errors.expect("an answer");
+    let errors = errors.expect("the broker responds");
     assert!(errors.iter().all(|code| *code == 0), "{errors:?}");
 }
 
@@ -71,31 +72,31 @@ fn first_record(client: &mut Client, partition: i32) -> (i64, bool) {
         let bytes: usize = partition.records.iter().flat_map(|records| records.slices()).map(<[u8]>::len).sum();
         (partition.high_watermark, bytes > RECORD_BYTES)
     });
-    found.expect("an answer")
+    found.expect("the broker responds")
 }
 
 #[test]
 fn more_partitions_and_connections_than_descriptors_are_served_or_told_to_wait() {
     let folder = Folder::new("few-descriptors");
     let broker = start(&folder);
-    let mut client = Client::connect(broker.address).expect("it listens");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
     create(&mut client);
     for _ in 0..ROUNDS {
         for first in (0..PARTITIONS).step_by(AT_ONCE as usize) {
             produce(&mut client, first..first + AT_ONCE);
         }
     }
-    // More than are let in, and no more than wait in the kernel's queue.
+    // More connections than the broker accepts, but few enough to fit in the listen backlog.
     let idle: Vec<_> = (0..DESCRIPTORS / 2).filter_map(|_| TcpStream::connect(broker.address).ok()).collect();
-    await_some("a sentence on connections", || broker.log().contains("new ones wait").then_some(()));
-    // Who is in already is served, and what is written to any partition still finds its files.
+    await_some("the connection limit warning", || broker.log().contains("new ones wait").then_some(()));
+    // Existing connections are still served, and partition files can still be opened.
     produce(&mut client, 0..AT_ONCE);
     drop(idle);
     assert!(!broker.log().contains("disk has failed"), "{}", broker.log());
     drop(broker);
 
     let broker = start(&folder);
-    let mut client = Client::connect(broker.address).expect("it listens");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
     for partition in 0..PARTITIONS {
         let expected = ROUNDS + i64::from(partition < AT_ONCE);
         assert_eq!(first_record(&mut client, partition), (expected, true), "partition {partition}");
@@ -109,7 +110,7 @@ fn more_partitions_and_connections_than_descriptors_are_served_or_told_to_wait()
 fn a_process_that_may_have_too_little_is_told_so_at_the_start() {
     let folder = Folder::new("too-little");
     for (limit, said) in [("ulimit -v 1500000", "address space"), ("ulimit -n 24", "24 descriptors")] {
-        let ended = start_under(&folder, limit).err().expect("it does not start");
+        let ended = start_under(&folder, limit).err().expect("the broker must fail to start");
         assert!(!ended.status.success());
         assert!(ended.log.contains(said) && ended.log.contains(&limit[..9]), "{}", ended.log);
     }

@@ -1,4 +1,4 @@
-//! Batches that are larger than any ordinary file of the journal, which are of 2 MiB here.
+//! Tests batches larger than a regular journal file, which is 2 MiB here.
 
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
 use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
@@ -11,7 +11,7 @@ use crate::client::{Client, TOPIC};
 const MAX_MESSAGE_BYTES: &str = "41943040";
 const BATCH_BYTES: usize = (16 << 20) + 1;
 
-/// A batch of exactly so many bytes.
+/// Builds a batch of exactly `bytes` bytes.
 fn batch(bytes: usize) -> Vec<u8> {
     let of = |value: usize| {
         let mut batch = BatchBuilder::new();
@@ -24,7 +24,7 @@ fn batch(bytes: usize) -> Vec<u8> {
     batch
 }
 
-/// The batch at an offset, whole, though a reader asks for less.
+/// Fetches the batch at `fetch_offset`. The broker returns it in full although it exceeds the fetch limit.
 fn read(client: &mut Client, fetch_offset: i64) -> Vec<u8> {
     let partition = FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() };
     let topic = FetchTopic { topic: TOPIC.into(), partitions: vec![partition], ..Default::default() };
@@ -34,14 +34,14 @@ fn read(client: &mut Client, fetch_offset: i64) -> Vec<u8> {
         assert_eq!(partition.error_code, 0);
         partition.records.iter().flat_map(|records| records.slices()).flatten().copied().collect()
     });
-    read.expect("an answer")
+    read.expect("the broker responds")
 }
 
 #[test]
 fn a_batch_that_no_ordinary_journal_file_holds_is_kept_like_any_other() {
     let folder = Folder::new("large-batches");
-    let broker = Broker::start(&folder, "").expect("it starts");
-    let mut client = Client::connect(broker.address).expect("it listens");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
     let config = CreatableTopicConfig { name: "max.message.bytes".into(), value: Some(MAX_MESSAGE_BYTES.into()) };
     let topic = CreatableTopic {
         name: TOPIC.into(),
@@ -52,22 +52,22 @@ fn a_batch_that_no_ordinary_journal_file_holds_is_kept_like_any_other() {
     };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
     let made = client.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
-    assert_eq!(made.expect("an answer"), 0);
+    assert_eq!(made.expect("the broker responds"), 0);
     let large = batch(BATCH_BYTES);
-    // The first is the log's first batch. The second wants the file of the first, which a checkpoint gives back.
+    // The first large batch starts the log. The second reuses its journal file, once a checkpoint has released it.
     for (offset, batch) in [(0, large.clone()), (1, batch(100)), (2, large.clone())] {
-        assert_eq!(client.produce_batch(batch).expect("an answer"), (0, offset));
+        assert_eq!(client.produce_batch(batch).expect("the broker responds"), (0, offset));
     }
     drop(broker);
 
-    let broker = Broker::start(&folder, "").expect("it starts");
-    let mut client = Client::connect(broker.address).expect("it listens");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
     for offset in [0, 2] {
         let found = read(&mut client, offset);
         // The broker has set the base offset and the leader epoch; the batch's own checksum covers what comes after.
         assert!(found.len() == BATCH_BYTES && found[16..] == large[16..], "{} bytes", found.len());
     }
-    assert_eq!(client.produce_batch(batch(100)).expect("an answer"), (0, 3));
+    assert_eq!(client.produce_batch(batch(100)).expect("the broker responds"), (0, 3));
     let ended = broker.stop();
     assert!(ended.status.success(), "{}", ended.log);
 }

@@ -1,4 +1,4 @@
-//! Who reads what the broker says may stand still, or go.
+//! Tests that the broker keeps serving when the reader of its stderr stalls or exits.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsRe
 use super::broker::{Folder, await_some, command, listening, terminate};
 use super::client::Client;
 
-/// Their lines are more than a pipe holds, 64 KiB.
+/// Enough connections for their log lines to overflow a 64 KiB pipe.
 const CONNECTIONS: usize = 2_000;
 
 #[test]
@@ -17,10 +17,10 @@ fn no_client_waits_for_who_reads_the_log() {
     let mut command = command(&folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "off"]).env("CORELOG_LOG", "trace");
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the broker's binary runs");
-    let mut log = BufReader::new(child.stderr.take().expect("it is a pipe"));
+    let mut log = BufReader::new(child.stderr.take().expect("stderr is piped"));
     let address = loop {
         let mut line = String::new();
-        assert!(log.read_line(&mut line).expect("text") > 0, "it ends before it listens");
+        assert!(log.read_line(&mut line).expect("valid UTF-8") > 0, "the broker exited before listening");
         if let Some(address) = listening(&line) {
             break address;
         }
@@ -29,21 +29,21 @@ fn no_client_waits_for_who_reads_the_log() {
         let mut client = Client::connect(address).expect("a connection");
         let request = ApiVersionsRequest::default();
         let error = client.ask(&request, 0, |response: ApiVersionsResponse<'_>| response.error_code);
-        assert_eq!(error.expect("an answer"), 0);
+        assert_eq!(error.expect("the broker responds"), 0);
     };
-    // Its end is a line of the log.
+    // Each connection closed for invalid input logs a line.
     let sends_nonsense = || {
         let mut client = Client::connect(address).expect("a connection");
-        client.send(&[0xff; 8]).expect("room");
-        assert_eq!(client.receive().expect("an end"), None);
+        client.send(&[0xff; 8]).expect("the socket accepts the bytes");
+        assert_eq!(client.receive().expect("the broker closes the connection"), None);
     };
-    // From here on nobody reads.
+    // The pipe is no longer read.
     (0..CONNECTIONS).for_each(|_| sends_nonsense());
     serves();
     drop(log);
     sends_nonsense();
     serves();
     terminate(&child);
-    let status = await_some("an end", || child.try_wait().expect("its status"));
+    let status = await_some("the process to exit", || child.try_wait().expect("the process status is available"));
     assert!(status.success(), "{status}");
 }

@@ -1,4 +1,4 @@
-//! `corelog log`: what it shows of a data directory that a broker runs on, has left, or that was damaged since.
+//! Tests `corelog log` on data directories that are in use, cleanly stopped or corrupt.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn look(arguments: &[&str], path: &Path) -> Output {
 }
 
 fn lines(output: &Output) -> Vec<Value> {
-    let text = std::str::from_utf8(&output.stdout).expect("text");
+    let text = std::str::from_utf8(&output.stdout).expect("valid UTF-8");
     text.lines().map(|line| serde_json::from_str(line).expect("an object")).collect()
 }
 
@@ -28,11 +28,11 @@ fn segment(folder: &Folder) -> PathBuf {
 #[test]
 fn a_data_directory_is_looked_at_and_damage_is_named() {
     let folder = Folder::new("look");
-    let broker = Broker::start(&folder, "").expect("it starts");
-    let mut client = Client::connect(broker.address).expect("it listens");
-    assert_eq!(client.create_topic().expect("an answer"), 0);
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
     for number in 0..RECORDS {
-        assert_eq!(client.produce(format!("value {number}").as_bytes()).expect("an answer"), (0, number));
+        assert_eq!(client.produce(format!("value {number}").as_bytes()).expect("the broker responds"), (0, number));
     }
     let beside = look(&["inspect"], &folder.data());
     assert!(beside.status.success());
@@ -51,7 +51,7 @@ fn a_data_directory_is_looked_at_and_damage_is_named() {
     assert!(whole.status.success() && String::from_utf8_lossy(&whole.stdout).contains("everything is as it was"));
 
     let mut content = fs::read(segment(&folder)).expect("the segment");
-    *content.last_mut().expect("it holds records") ^= 1;
+    *content.last_mut().expect("the segment is not empty") ^= 1;
     fs::write(segment(&folder), content).expect("the folder is writable");
     let damaged = look(&["verify", "--json"], &folder.data());
     assert_eq!(damaged.status.code(), Some(1));

@@ -1,7 +1,7 @@
-//! The broker as its own process, over real sockets and on a real disk: what it does when its disk fails, when
-//! clients send nonsense, when it cannot start, and what it shows of itself.
+//! Tests the broker as a separate process with real sockets and disks: disk faults, invalid input, startup errors,
+//! clusters, security and metrics.
 //!
-//! Nothing here depends on how fast anything is; patience is bounded so that a hang is a failure.
+//! No test depends on speed. Timeouts exist only to turn a hang into a failure.
 #![expect(clippy::disallowed_methods, reason = "a client of the process has no Io")]
 
 mod bad_input;

@@ -8,21 +8,21 @@ use std::path::Path;
 use super::broker::{Broker, Folder, await_some, command};
 use super::client::Client;
 
-/// A broker that shows its figures, and where.
+/// Starts a broker with metrics enabled. Returns it and the metrics address.
 fn watched(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
     let mut command = command(folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).args(flags);
-    let broker = Broker::spawn(folder, &mut command).expect("it starts");
+    let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
     let log = broker.log();
-    let (_, rest) = log.split_once("metrics on http://").expect("it says where");
+    let (_, rest) = log.split_once("metrics on http://").expect("the log has the metrics address");
     let address = rest.split_once('/').expect("a path").0.parse().expect("an address");
     (broker, address)
 }
 
-/// The status and the body of an answer to `request`.
+/// Sends a raw HTTP request and returns the response's status and body.
 fn ask(address: SocketAddr, request: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).expect("it listens");
-    stream.write_all(request.as_bytes()).expect("it reads");
+    let mut stream = TcpStream::connect(address).expect("the broker is listening");
+    stream.write_all(request.as_bytes()).expect("the broker accepts the bytes");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("text until the end");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
@@ -35,7 +35,7 @@ fn get(address: SocketAddr, path: &str) -> (u16, String) {
     ask(address, &format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n"))
 }
 
-/// A text in Prometheus' format, read strictly.
+/// Strictly parsed metrics in the Prometheus text format.
 struct Figures {
     /// Each family's type.
     kinds: BTreeMap<String, String>,
@@ -45,7 +45,7 @@ struct Figures {
 
 impl Figures {
     fn of(text: &str) -> Figures {
-        assert!(text.ends_with('\n'), "the last line ends");
+        assert!(text.ends_with('\n'), "the output must end with a newline");
         let (mut kinds, mut samples) = (BTreeMap::new(), BTreeMap::new());
         let (mut helped, mut family) = (String::new(), String::new());
         for line in text.lines() {
@@ -63,11 +63,11 @@ impl Figures {
             } else {
                 let (name, value) = line.rsplit_once(' ').expect("a sample");
                 let bare = name.split('{').next().expect("a name");
-                let part = bare.strip_prefix(family.as_str()).unwrap_or_else(|| panic!("{line} stands in {family}"));
+                let part = bare.strip_prefix(family.as_str()).unwrap_or_else(|| panic!("{line} does not belong to the family {family}"));
                 let parts: &[&str] = if kinds[&family] == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
-                assert!(parts.contains(&part), "{line} stands in {family}");
-                let value = value.parse().unwrap_or_else(|_| panic!("{line} ends with a number"));
-                assert!(samples.insert(name.to_owned(), value).is_none(), "{line} stands there once");
+                assert!(parts.contains(&part), "{line} does not belong to the family {family}");
+                let value = value.parse().unwrap_or_else(|_| panic!("{line} does not end with a number"));
+                assert!(samples.insert(name.to_owned(), value).is_none(), "duplicate sample: {line}");
             }
         }
         Figures { kinds, samples }
@@ -112,15 +112,15 @@ fn what_clients_do_is_counted() {
     let (broker, address) = watched(&folder, &[]);
     let before = figures(address);
     assert_eq!(before.value("corelog_requests_total{api=\"Produce\"}"), 0.0);
-    let mut client = Client::connect(broker.address).expect("it listens");
-    assert_eq!(client.create_topic().expect("an answer"), 0);
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
     for value in 0..3u8 {
-        assert_eq!(client.produce(&[value; 100]).expect("an answer").0, 0);
+        assert_eq!(client.produce(&[value; 100]).expect("the broker responds").0, 0);
     }
-    assert_eq!(client.consume().expect("an answer").len(), 3);
-    let mut nonsense = Client::connect(broker.address).expect("it listens");
-    nonsense.send(&[0, 0, 0, 4, 0x7f, 0xff, 0, 0]).expect("it reads");
-    assert!(nonsense.receive().expect("no silence").is_none(), "it is cut");
+    assert_eq!(client.consume().expect("the broker responds").len(), 3);
+    let mut nonsense = Client::connect(broker.address).expect("the broker is listening");
+    nonsense.send(&[0, 0, 0, 4, 0x7f, 0xff, 0, 0]).expect("the broker accepts the bytes");
+    assert!(nonsense.receive().expect("the read does not time out").is_none(), "the connection must be closed");
 
     let after = figures(address);
     let grown = |name: &str| after.value(name) - before.value(name);
@@ -141,8 +141,8 @@ fn what_clients_do_is_counted() {
     let buckets: Vec<_> = after.samples.keys().filter(is_bucket).collect();
     assert_eq!(buckets.len(), engine::stats::BUCKETS + 1);
     assert_eq!(after.value("corelog_request_seconds_bucket{api=\"Produce\",le=\"+Inf\"}"), 3.0);
-    // States are shown every second.
-    await_some("the states", || (figures(address).value("corelog_partitions") == 1.0).then_some(()));
+    // Gauges are published once per second.
+    await_some("the partition gauge", || (figures(address).value("corelog_partitions") == 1.0).then_some(()));
     await_some("the connection", || (figures(address).value("corelog_connections") == 1.0).then_some(()));
     assert!(after.value("process_resident_memory_bytes") > 1e6);
     assert!(broker.stop().status.success());
@@ -164,10 +164,10 @@ fn it_says_whether_it_is_ready_and_alive() {
 fn a_port_of_metrics_in_use_is_refused_if_it_was_named() {
     let folder = Folder::new("metrics-port");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = taken.local_addr().expect("its address").to_string();
+    let address = taken.local_addr().expect("the listener has an address").to_string();
     let mut command = command(&folder);
     let ended = Broker::spawn(&folder, command.args(["--listen", "127.0.0.1:0", "--metrics", &address]));
-    let Err(ended) = ended else { panic!("it starts") };
+    let Err(ended) = ended else { panic!("the broker started although its metrics port is in use") };
     assert!(
         ended.failed_orderly() && ended.log.contains(&address) && ended.log.contains("--metrics off"),
         "{}",
@@ -175,14 +175,14 @@ fn a_port_of_metrics_in_use_is_refused_if_it_was_named() {
     );
 }
 
-/// Whoever holds the default port, this test or another broker of this machine, costs the metrics and nothing else.
+/// If the default metrics port is in use, by this test or another broker, the broker runs without metrics.
 #[test]
 fn the_default_port_in_use_costs_a_warning() {
     let folder = Folder::new("metrics-default");
     let taken = TcpListener::bind("127.0.0.1:9644");
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--memory", "64MiB", "--journal", "16MiB", "--listen", "127.0.0.1:0", "--data-dir"]);
-    let broker = Broker::spawn(&folder, command.arg(folder.data())).expect("it starts all the same");
+    let broker = Broker::spawn(&folder, command.arg(folder.data())).expect("the broker starts without metrics");
     assert_eq!(broker.log().matches("no metrics: cannot listen on 127.0.0.1:9644").count(), 1, "{}", broker.log());
     assert!(Client::connect(broker.address).and_then(|mut client| client.create_topic()).is_ok_and(|error| error == 0));
     drop(taken);

@@ -1,4 +1,4 @@
-//! What a node refuses to start with, and what `corelog cert` and `--command-config` do together.
+//! Tests that insecure configurations are rejected at startup, and that `corelog cert` works with `--command-config`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,14 +7,14 @@ use std::process::Command;
 
 use crate::broker::{Broker, Folder, await_some, command};
 
-/// What the command says; on its output if it succeeds.
+/// Runs `corelog` in `folder` and returns its stdout on success or its stderr on failure.
 pub(crate) fn corelog(folder: &Folder, words: &str) -> Result<String, String> {
     let output = Command::new(env!("CARGO_BIN_EXE_corelog"))
         .current_dir(folder.path(""))
         .args(words.split(' '))
         .output()
-        .expect("it runs");
-    let text = |bytes| String::from_utf8(bytes).expect("text");
+        .expect("the process runs");
+    let text = |bytes| String::from_utf8(bytes).expect("valid UTF-8");
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
@@ -35,7 +35,7 @@ fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
 #[test]
 fn nothing_is_open_by_accident() {
     let folder = Folder::new("security-refusals");
-    corelog(&folder, "cert . --node a --client admin").expect("it makes them");
+    corelog(&folder, "cert . --node a --client admin").expect("the certificates are created");
     put(&folder, "short", "secret");
     put(&folder, "store.p12", "0\u{82}");
     put(&folder, "tls.properties", "controller.quorum.voters=1@127.0.0.1:2\nsecurity.inter.broker.protocol=SSL");
@@ -65,7 +65,7 @@ fn nothing_is_open_by_accident() {
         ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=GSSAPI".to_owned(), "has none of"),
         ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER --set sasl.oauthbearer.jwks.endpoint.url=http://a/".to_owned(), "https"),
     ] {
-        let said = start(&folder, &flags).err().unwrap_or_else(|| panic!("it starts with {flags}"));
+        let said = start(&folder, &flags).err().unwrap_or_else(|| panic!("the broker unexpectedly started with {flags}"));
         assert!(said.contains(remedy), "{flags}: {said}");
     }
 }
@@ -73,7 +73,7 @@ fn nothing_is_open_by_accident() {
 #[test]
 fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
     let folder = Folder::new("security-scram");
-    corelog(&folder, "cert . --node 127.0.0.1").expect("it makes them");
+    corelog(&folder, "cert . --node 127.0.0.1").expect("the certificates are created");
     put(&folder, "users", "# The first ones.\nadmin=p\u{e4}ss=word\n");
     let flags = "--listen SASL_SSL://127.0.0.1:0 --tls-cert node-127.0.0.1.pem --scram-users users --audit-log audit";
     let status = |address: SocketAddr, password: &str| {
@@ -85,9 +85,9 @@ fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
         );
         corelog(&folder, &format!("cluster status -b {address} --command-config client"))
     };
-    let broker = start(&folder, flags).expect("it starts");
-    status(broker.address, "p\\u00e4ss=word").expect("it is let in");
-    assert!(status(broker.address, "guessed").expect_err("it is refused").contains("invalid credentials"));
+    let broker = start(&folder, flags).expect("the broker starts");
+    status(broker.address, "p\\u00e4ss=word").expect("the correct password is accepted");
+    assert!(status(broker.address, "guessed").expect_err("a wrong password must be rejected").contains("invalid credentials"));
     let audit =
         await_some("a line", || fs::read_to_string(folder.path("audit")).ok().filter(|text| text.ends_with('\n')));
     let line: serde_json::Value = serde_json::from_str(&audit).expect("one line of JSON");
@@ -98,9 +98,9 @@ fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
     broker.stop();
 
     put(&folder, "users", "admin=another\n");
-    let broker = start(&folder, flags).expect("it starts again");
-    status(broker.address, "another").expect_err("the cluster has users");
-    status(broker.address, "p\\u00e4ss=word").expect("they stay");
+    let broker = start(&folder, flags).expect("the broker restarts");
+    status(broker.address, "another").expect_err("the users file must be ignored once the cluster has users");
+    status(broker.address, "p\\u00e4ss=word").expect("the original password still works");
     for name in ["audit", "ca.key", "node-127.0.0.1.pem", "data", "data/@metadata/log-a"] {
         assert_eq!(fs::metadata(folder.path(name)).expect(name).permissions().mode() & 0o077, 0, "{name}");
     }

@@ -1,4 +1,4 @@
-//! The only member of a classic group: what it is told says how its coordinator is.
+//! The only member of a classic group. Tests use the responses it receives to probe the state of the coordinator.
 
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
@@ -9,10 +9,10 @@ use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestA
 use crate::caller::Caller;
 use crate::clients::error;
 
-/// Longer than any test waits for it.
+/// Session timeout, longer than any test waits.
 const SESSION_MS: i32 = 600_000;
 
-/// A member, in its generation.
+/// The only member of a group, with its current generation.
 #[derive(Debug, Clone)]
 pub(crate) struct Alone {
     group: String,
@@ -21,7 +21,7 @@ pub(crate) struct Alone {
 }
 
 impl Alone {
-    /// Becomes the member of a group that nobody else is in.
+    /// Joins and syncs an empty group, retrying until both succeed.
     pub(crate) async fn join(caller: &mut Caller, group: &str) -> Alone {
         caller.find_coordinator(0).await;
         let mut member = Alone { group: group.to_owned(), member_id: String::new(), generation_id: -1 };
@@ -33,7 +33,7 @@ impl Alone {
         }
     }
 
-    /// One try to join a group with a subscription of so many bytes.
+    /// Makes one attempt to join with a subscription of `bytes` bytes. Returns `None` if the response is lost.
     pub(crate) async fn try_to_join(caller: &mut Caller, group: &str, bytes: usize) -> Option<ErrorCode> {
         let mut member = Alone { group: group.to_owned(), member_id: String::new(), generation_id: -1 };
         match member.ask_to_join(caller, bytes).await {
@@ -58,7 +58,8 @@ impl Alone {
         let told = error(response.error_code);
         self.member_id = response.member_id.to_string();
         if told == ErrorCode::UnknownMemberId {
-            // As every client does: a coordinator that could not write its group down has forgotten the member.
+            // Rejoin without an id, as real clients do: a coordinator that could not persist the group has dropped the
+            // member.
             self.member_id.clear();
         }
         self.generation_id = response.generation_id;
@@ -81,7 +82,7 @@ impl Alone {
         error(answer.message::<SyncGroupResponse<'_>>().error_code) == ErrorCode::None
     }
 
-    /// What a heartbeat is told; `None` if its answer is lost.
+    /// Sends a heartbeat and returns its error code, or `None` if the response is lost.
     pub(crate) async fn beat(&self, caller: &mut Caller) -> Option<ErrorCode> {
         let request = HeartbeatRequest {
             group_id: self.group.clone().into(),

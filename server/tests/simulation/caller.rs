@@ -1,5 +1,5 @@
-//! A client that takes one step at a time, patiently, and knows what it was told: who checks with it afterwards has all
-//! that must be there.
+//! A client that runs a script step by step and retries each step until it succeeds. It records what the broker
+//! acknowledged, so that a test can check later that none of it was lost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,41 +41,41 @@ const TRANSACTIONAL_ID: &str = "writer";
 /// One step of a script.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Step {
-    /// A topic: name, partitions, `segment.ms`.
+    /// Creates a topic: name, partition count, `segment.ms`.
     Create(&'static str, i32, &'static str),
     Delete(&'static str),
-    /// To a partition: so many batches, one after another, of a value of so many bytes.
+    /// Produces single-record batches sequentially: topic, partition, batch count, value size in bytes.
     Append(&'static str, i32, u64, usize),
-    /// A transaction of one batch in each of two partitions: whether it commits.
+    /// Runs a transaction that writes one batch to each of two partitions: topic, whether to commit.
     Transaction(&'static str, bool),
-    /// A group's offset of the topic's first partition.
+    /// Commits a group offset for partition 0 of the topic.
     Commit(&'static str, i64),
-    /// The topic's first partition begins at this offset.
+    /// Advances the log start offset of partition 0 of the topic.
     DeleteRecords(&'static str, i64),
     Wait(u64),
-    /// The life ends, in order or by a crash, and the next one has so many shards.
+    /// Stops the broker (cleanly for `None`, otherwise by a crash) and restarts it with the given shard count.
     Restart(Option<CrashKind>, usize),
 }
 
 /// Values by offset.
 type Values = BTreeMap<i64, u64>;
 
-/// What was acknowledged.
+/// The topics, records and offset commits that the broker has acknowledged.
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) topics: RefCell<Vec<Topic>>,
     deleted: RefCell<Vec<Topic>>,
-    /// By topic, partition and offset.
+    /// Acknowledged values by topic id, partition and offset.
     values: RefCell<BTreeMap<([u8; 16], i32), Values>>,
     starts: RefCell<BTreeMap<[u8; 16], i64>>,
-    /// Offsets of the group, by topic.
+    /// The group's committed offset, by topic id.
     pub(crate) commits: RefCell<BTreeMap<[u8; 16], i64>>,
     next_value: Cell<u64>,
-    /// Partitions whose files were harmed.
+    /// Partitions that are not checked because the test corrupted their files.
     pub(crate) excused: RefCell<BTreeSet<([u8; 16], i32)>>,
 }
 
-/// A client, patient without end: who waits for it is not.
+/// A client that retries forever. The test that drives it must enforce a deadline.
 pub(crate) struct Caller {
     pub(crate) io: Io,
     address: SocketAddr,
@@ -83,12 +83,12 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// One without a connection.
+    /// Creates a client that connects on first use.
     pub(crate) fn new(io: &Io, address: SocketAddr) -> Caller {
         Caller { io: io.clone(), address, connection: None }
     }
 
-    /// The answer; `None` if it is lost, after a pause.
+    /// Sends a request and returns the response. If the connection fails, pauses and returns `None`.
     pub(crate) async fn ask<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Option<Answer> {
         if self.connection.is_none() {
             self.connection = Connection::open(&self.io, self.address, 0).await.ok();
@@ -134,7 +134,7 @@ impl Caller {
                 let Some(topic) = topic(name) else { return };
                 self.delete_records(known, &topic, offset).await;
             }
-            Wait(_) | Restart(..) => unreachable!("no client does that"),
+            Wait(_) | Restart(..) => unreachable!("Wait and Restart are not client steps"),
         }
     }
 
@@ -179,7 +179,7 @@ impl Caller {
         }
     }
 
-    /// Makes topics of one partition, all at once.
+    /// Creates single-partition topics in one request, retrying until all exist.
     pub(crate) async fn create_all(&mut self, known: &Known, names: &[String]) {
         let topic = |name: &String| CreatableTopic {
             name: name.clone().into(),
@@ -201,7 +201,7 @@ impl Caller {
 
     pub(crate) async fn delete(&mut self, known: &Known, topic: Option<Topic>) {
         let Some(topic) = topic else { return };
-        // From now on it may be gone.
+        // The topic may disappear as soon as the request is sent.
         known.topics.borrow_mut().retain(|known| known.id != topic.id);
         loop {
             let state = DeleteTopicState { name: None, topic_id: topic.id };
@@ -216,7 +216,7 @@ impl Caller {
         }
     }
 
-    /// One batch of one value, until it is acknowledged.
+    /// Produces a single-record batch, retrying until it is acknowledged.
     pub(crate) async fn append(&mut self, known: &Known, topic: &Topic, partition: i32, bytes: usize) {
         while !self.produce(known, topic, partition, bytes, None).await {
             self.pause().await;
@@ -275,7 +275,7 @@ impl Caller {
         }
     }
 
-    /// One try at a whole transaction, under an epoch of its own; whether it has ended as it should.
+    /// Attempts one transaction under a new producer epoch. Returns true if it committed or aborted as requested.
     async fn transaction(&mut self, known: &Known, topic: &Topic, committed: bool) -> bool {
         let request = InitProducerIdRequest {
             transactional_id: Some(TRANSACTIONAL_ID.into()),
@@ -322,7 +322,7 @@ impl Caller {
     }
 
     async fn delete_records(&mut self, known: &Known, topic: &Topic, offset: i64) {
-        // From now on they may be gone.
+        // The records may disappear as soon as the request is sent.
         known.starts.borrow_mut().insert(topic.id.0, offset);
         loop {
             let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset }];
@@ -341,11 +341,11 @@ impl Caller {
         let there = self.list().await;
         let topics = known.topics.borrow().clone();
         if let Some(back) = known.deleted.borrow().iter().find(|gone| there.iter().any(|topic| topic.id == gone.id)) {
-            return Err(format!("topic {} was deleted and is back", back.name));
+            return Err(format!("deleted topic {} has reappeared", back.name));
         }
         for topic in &topics {
             if !there.contains(topic) {
-                return Err(format!("topic {} is gone", topic.name));
+                return Err(format!("topic {} is missing", topic.name));
             }
             for partition in 0..topic.partitions {
                 if known.excused.borrow().contains(&(topic.id.0, partition)) {
@@ -374,23 +374,23 @@ impl Caller {
             for (offset, value) in found {
                 match wanted.remove(&offset) {
                     Some(acknowledged) if acknowledged != value => {
-                        return Err(format!("{}-{partition} holds another record at {offset}", topic.name));
+                        return Err(format!("{}-{partition}: the record at offset {offset} is not the acknowledged one", topic.name));
                     }
                     _ => {}
                 }
             }
             if next == offset && !wanted.is_empty() {
-                return Err(format!("{}-{partition} ends at {offset}, and lacks {wanted:?}", topic.name));
+                return Err(format!("{}-{partition} ends at offset {offset} and is missing acknowledged records {wanted:?}", topic.name));
             }
             offset = next;
         }
         match wanted.is_empty() {
             true => Ok(()),
-            false => Err(format!("{}-{partition} lacks {wanted:?}", topic.name)),
+            false => Err(format!("{}-{partition} is missing acknowledged records {wanted:?}", topic.name)),
         }
     }
 
-    /// The (offset, value) of records from `offset` on, and where to go on.
+    /// Fetches from `offset`. Returns the (offset, value) pairs and the next fetch offset.
     pub(crate) async fn fetch(
         &mut self,
         topic: &Topic,
@@ -417,7 +417,7 @@ impl Caller {
                 data.records.as_ref().map_or(Vec::new(), |records| records.slices().collect::<Vec<_>>().concat());
             let (mut found, mut next) = (Vec::new(), offset);
             for batch in batches(&bytes) {
-                let batch = batch.map_err(|error| format!("a batch: {error}"))?;
+                let batch = batch.map_err(|error| format!("invalid batch: {error}"))?;
                 next = batch.last_offset() + 1;
                 if !batch.attributes().is_control() {
                     unpack_batch(&batch, &mut found)?;
@@ -445,7 +445,7 @@ impl Caller {
                 let shown = told.topics[0].partitions[0].committed_offset;
                 return match shown >= committed {
                     true => Ok(()),
-                    false => Err(format!("the group's offset is {shown} and was {committed}")),
+                    false => Err(format!("the group's committed offset went back from {committed} to {shown}")),
                 };
             }
             self.pause().await;

@@ -1,13 +1,13 @@
-//! The test's own chance: one stream per seed and purpose, apart from the world's.
+//! Deterministic random numbers for tests: one stream per seed and purpose, independent of the simulator's generator.
 
 /// SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone)]
 pub(crate) struct Chance(u64);
 
 impl Chance {
-    /// The stream `name` of a seed.
+    /// Creates the generator for stream number `stream` of `seed`.
     pub(crate) fn new(seed: u64, name: u64) -> Chance {
-        // Mixed before it is a state: the states of one stream are a sum apart, and so would those of two seeds be.
+        // Mix the seed first. Successive states differ by a constant, so unmixed seeds could yield overlapping streams.
         Chance(mix(mix(seed) ^ name))
     }
 
@@ -16,22 +16,22 @@ impl Chance {
         mix(self.0)
     }
 
-    /// Below `bound`, which is not 0.
+    /// Returns a number in `0..bound`. `bound` must not be 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
-    /// Between `low` and `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// Small numbers as likely as large ones: 2 to the power of something between 0 and `bits`.
+    /// Returns a roughly log-uniform number below 2 to the power of `bits`.
     pub(crate) fn log_below(&mut self, bits: u64) -> u64 {
         let magnitude = self.below(bits) + 1;
         self.below(1 << magnitude)

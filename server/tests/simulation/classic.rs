@@ -15,16 +15,16 @@ use crate::clients::error;
 use crate::members::{CLASSIC, Gone, Member};
 use crate::shared::{Shared, list, may_pass};
 
-/// How long a member may be silent, and how long the others wait for it.
+/// Session timeout of a member.
 const SESSION_MS: i32 = 1_000;
 const REBALANCE_MS: i32 = 1_500;
-/// The version of JoinGroup; SyncGroup's, Heartbeat's and LeaveGroup's.
+/// API version of JoinGroup. The constants below are the versions of the other group APIs.
 const JOIN: i16 = 9;
 const SYNC: i16 = 5;
 const HEARTBEAT: i16 = 4;
 const LEAVE: i16 = 5;
 
-/// A member of the group again and again until the clients stop.
+/// Runs one group member after another until the workload stops.
 pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
     let mut chance = shared.chance(0x700 + number);
     let topic = shared.topic(&io).await;
@@ -37,7 +37,7 @@ pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
                 Err(gone) => break gone,
             }
         };
-        tracing::debug!(member = member.committer.member, ?gone, "a classic member is gone");
+        tracing::debug!(member = member.committer.member, ?gone, "classic group member stopped");
         if chance.one_in(2) {
             member.haunt(|shared| shared.groups.borrow().newest(CLASSIC));
         }
@@ -46,11 +46,11 @@ pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
 }
 
 impl Member {
-    /// Joins, syncs, and lives in one generation; an error if it is no member any more.
+    /// Joins, syncs and consumes for one generation. Returns an error when the membership ends.
     async fn generation(&mut self) -> Result<(), Gone> {
         let before = self.committer.generation;
         let joined = self.join().await?;
-        // They were its own in the generation before: whoever is lost now commits none of them in this one.
+        // These positions belong to the previous generation and must not be committed in the new one.
         self.positions.clear();
         let partitions = self.sync(joined).await?;
         let Some(partitions) = partitions else { return Ok(()) };
@@ -70,9 +70,9 @@ impl Member {
                 return Err(Gone::Out);
             }
             match self.chance.below(80) {
-                0 => return Err(Gone::Out), // without a word
+                0 => return Err(Gone::Out), // without sending LeaveGroup
                 1 => self.line.pause(2 * SESSION_MS as u64).await,
-                2 => return Ok(()), // joins again, as if it had other topics now
+                2 => return Ok(()), // rejoin, as if the subscription had changed
                 _ => self.line.pause(self.chance.between(5, 150)).await,
             }
             let newest = shared.groups.borrow().newest(CLASSIC);
@@ -85,9 +85,9 @@ impl Member {
         }
     }
 
-    /// Joins; the ids of all members if it leads.
+    /// Joins the group. Returns all member ids if this member is the leader, otherwise an empty list.
     async fn join(&mut self) -> Result<Vec<String>, Gone> {
-        // What differs from the join before makes the coordinator begin a new generation.
+        // Changed metadata makes the coordinator start a new generation.
         let metadata = subscription(&self.topic.name, self.chance.next());
         loop {
             if self.line.shared.is_stopping() {
@@ -118,7 +118,7 @@ impl Member {
         }
     }
 
-    /// Its partitions; `None` if there is another generation already.
+    /// Sends SyncGroup and returns the assigned partitions, or `None` if another rebalance has started.
     async fn sync(&mut self, members: Vec<String>) -> Result<Option<Vec<i32>>, Gone> {
         let share = |at: usize| {
             let own = |index: &i32| *index as usize % members.len() == at;
@@ -174,7 +174,7 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// A ConsumerProtocolSubscription of version 0: one topic, and something of the member's own.
+/// Encodes a version 0 ConsumerProtocolSubscription with one topic and the given user data.
 fn subscription(topic: &str, own: u64) -> Vec<u8> {
     let mut out = vec![0, 0, 0, 0, 0, 1];
     put_string(&mut out, topic);
@@ -194,7 +194,7 @@ fn assignment(topic: &str, partitions: impl Iterator<Item = i32>) -> Vec<u8> {
     out
 }
 
-/// The partitions of what [`assignment`] gave; none of nothing.
+/// Decodes the partitions encoded by [`assignment`]. Empty input yields an empty list.
 fn partitions(assignment: &[u8]) -> Vec<i32> {
     let Some(rest) = assignment.get(6..) else { return Vec::new() };
     let (length, rest) = rest.split_at(2);

@@ -1,4 +1,4 @@
-//! What the clients of a seed share, and the admin among them.
+//! State shared by the clients of the produce/consume workload, and the admin client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use crate::chance::Chance;
 use crate::connection::{Connection, Lost};
 use crate::{consumer, producer};
 
-/// The topic that is deleted and made again under load.
+/// The topic that is repeatedly deleted and recreated under load.
 pub(crate) const CHURN: &str = "churn";
 
 /// A topic as the clients know it.
@@ -34,33 +34,33 @@ pub(crate) struct Topic {
     pub(crate) partitions: i32,
 }
 
-/// What one seed's clients do.
+/// The client workload of one seed.
 #[derive(Debug, Clone)]
 pub(crate) struct Load {
     pub(crate) idempotent_producers: usize,
     pub(crate) plain_producers: usize,
     pub(crate) consumers: usize,
-    /// Topics that stay.
+    /// Number of topics that are never deleted.
     pub(crate) topics: usize,
     pub(crate) churn: bool,
-    /// The longest value in bytes.
+    /// Maximum value size in bytes.
     pub(crate) value_bytes: u64,
     /// The longest pause of a producer between rounds, in milliseconds.
     pub(crate) pause_ms: u64,
-    /// In how many rounds a producer takes a new id once: with 1, partitions have hundreds of producers.
+    /// Average number of rounds before a producer gets a new producer id. With 1, partitions see hundreds of producers.
     pub(crate) rounds_of_id: u64,
-    /// Configs of the topics that stay.
+    /// Configs for the created topics.
     pub(crate) configs: Vec<(String, String)>,
-    /// Whether every record has a key: of its own, so that compaction takes none away.
+    /// Whether every record has a key. Keys are unique, so compaction removes no record.
     pub(crate) all_have_keys: bool,
-    /// How long topics keep a record at least; `None` for ever.
+    /// Minimum time that topics retain a record; `None` means forever.
     pub(crate) keeps: Option<Duration>,
     /// Whether partitions are moved between data directories.
     pub(crate) are_moved: bool,
 }
 
 impl Load {
-    /// Topics are compacted as often as can be.
+    /// Configures topics to be compacted as often as possible.
     pub(crate) fn compact(&mut self) {
         self.all_have_keys = true;
         self.configure("cleanup.policy", "compact");
@@ -68,7 +68,7 @@ impl Load {
         self.configure("segment.ms", "50");
     }
 
-    /// Topics give up what is old, or more than so many bytes.
+    /// Configures topics with a random time-based or size-based retention limit.
     pub(crate) fn retain(&mut self, chance: &mut Chance) {
         let (name, value) = match chance.one_in(2) {
             true => ("retention.ms", *chance.pick(&[0, 500, 4_000])),
@@ -81,7 +81,7 @@ impl Load {
         self.configure("cleanup.policy", if is_compacted { "compact,delete" } else { "delete" });
     }
 
-    /// A clock that is ahead makes records old.
+    /// Returns whether clock jumps may be injected. A forward jump would expire records before their retention time.
     pub(crate) fn clocks_may_jump(&self) -> bool {
         self.keeps.is_none_or(|keeps| keeps.is_zero())
     }
@@ -92,27 +92,27 @@ impl Load {
     }
 }
 
-/// What the clients share.
+/// State shared by all clients of one seed.
 pub(crate) struct Clients {
     pub(crate) seed: u64,
     pub(crate) load: Load,
     pub(crate) address: SocketAddr,
     pub(crate) history: RefCell<History>,
     pub(crate) topics: RefCell<Vec<Topic>>,
-    /// Whether faults may have damaged what a client reads: then a sequence may be refused.
+    /// Whether faults may corrupt stored data, in which case the broker may reject a producer's sequence number.
     pub(crate) damage: bool,
-    /// Crashes so far.
+    /// Number of broker crashes so far.
     pub(crate) crashes: Cell<u64>,
-    /// How many crashes there had been when a client first knew that a value is there.
+    /// For each value, the crash count when a client first learned that the value was stored.
     known: RefCell<BTreeMap<u64, u64>>,
-    /// The names of all topics that ever were.
+    /// Topic names by id, including deleted topics.
     names: RefCell<BTreeMap<[u8; 16], String>>,
     next_value: Cell<u64>,
-    /// When values were made, by the first of them.
+    /// Creation time of each range of values, keyed by its first value.
     made: RefCell<BTreeMap<u64, Instant>>,
     next_stream: Cell<u64>,
     pub(crate) stopping: Cell<bool>,
-    /// Whether a topic's deletion was asked for and not answered yet.
+    /// Whether the outcome of a DeleteTopics request is still unknown.
     deleting: Cell<bool>,
     pub(crate) running: Cell<usize>,
 }
@@ -122,7 +122,7 @@ pub(crate) fn place(topic: Uuid, partition: i32) -> Partition {
 }
 
 pub(crate) fn error(code: i16) -> ErrorCode {
-    ErrorCode::from_code(code).expect("a code of Kafka's")
+    ErrorCode::from_code(code).expect("the error code is a known Kafka code")
 }
 
 impl Clients {
@@ -176,7 +176,7 @@ impl Clients {
         self.stopping.get()
     }
 
-    /// New values, never used before.
+    /// Allocates `count` unique record values.
     pub(crate) fn values(&self, count: u64, now: Instant) -> std::ops::Range<u64> {
         let first = self.next_value.get();
         self.made.borrow_mut().insert(first, now);
@@ -191,20 +191,20 @@ impl Clients {
         stream
     }
 
-    /// A client is told that the log begins there, and its request was sent when `floor` was its start: what lies before was
-    /// old enough to go.
+    /// Records that a client saw log start offset `start`, and checks that the preceding record was old enough to
+    /// delete. `floor` is the start offset known when the request was sent.
     pub(crate) fn start_seen(&self, partition: Partition, floor: i64, start: i64, now: Instant) {
         let mut history = self.history.borrow_mut();
         history.start_seen(partition, floor, start);
         let Some(value) = history.value_before(partition, start) else { return };
-        let made = self.made.borrow().range(..=value).next_back().map(|(_, made)| *made).expect("somebody made it");
+        let made = self.made.borrow().range(..=value).next_back().map(|(_, made)| *made).expect("every value has a creation time");
         if self.load.keeps.is_none_or(|keeps| now.since(made) < keeps) {
-            let what = format!("the log begins at {start}, but value {value} before it is to be kept");
+            let what = format!("the log starts at {start}, but the earlier value {value} is still within retention");
             history.broken(Rule::WentBack, Some(partition), what);
         }
     }
 
-    /// A client has learnt that these values are there.
+    /// Records that a client learned, after `crashes` crashes, that these values are stored.
     pub(crate) fn note_known(&self, values: impl Iterator<Item = u64>, crashes: u64) {
         let mut known = self.known.borrow_mut();
         for value in values {
@@ -212,7 +212,7 @@ impl Clients {
         }
     }
 
-    /// How many crashes there had been when a client first knew that a value is there.
+    /// Returns the crash count when a client first learned that `value` was stored.
     pub(crate) fn known_since(&self, value: u64) -> u64 {
         self.known.borrow().get(&value).copied().unwrap_or(0)
     }
@@ -227,7 +227,7 @@ impl Clients {
         Chance::new(self.seed, name)
     }
 
-    /// Some partitions, once there are any; none if the clients stop before.
+    /// Waits for the topics to exist and picks 1 to `max` partitions. Returns none if the workload stops first.
     pub(crate) async fn some_partitions(&self, io: &Io, chance: &mut Chance, most: u64) -> Vec<(Topic, i32)> {
         loop {
             let topics = self.topics.borrow().clone();
@@ -253,7 +253,7 @@ impl Clients {
     }
 }
 
-/// Every topic of the broker.
+/// Lists all topics with a Metadata request.
 pub(crate) async fn list_topics(connection: &mut Connection) -> Result<Vec<Topic>, Lost> {
     let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
     let answer = connection.ask(&request, 12).await?;
@@ -266,14 +266,14 @@ pub(crate) async fn list_topics(connection: &mut Connection) -> Result<Vec<Topic
     Ok(response.topics.iter().map(topic).collect())
 }
 
-/// Makes the topics that stay; then deletes and makes the other one for as long as the clients run.
+/// Creates the topics, then deletes and recreates the churn topic until the workload stops.
 async fn administrate(clients: Rc<Clients>, io: Io) {
     let mut chance = clients.chance(1);
     let mut wanted: Vec<String> = (0..clients.load.topics).map(|number| format!("topic-{number}")).collect();
     if clients.load.churn {
         wanted.push(CHURN.to_owned());
     }
-    // A deletion whose answer was lost is asked for again: producers wait to hear whether their topic is gone.
+    // Retry a deletion whose response was lost: producers wait to learn whether their topic was deleted.
     let is_done = || clients.is_stopping() && !clients.deleting.get();
     while !is_done() {
         let Ok(mut connection) = Connection::open(&io, clients.address, clients.crashes.get()).await else {
@@ -319,7 +319,7 @@ async fn move_some(clients: &Clients, io: &Io, chance: &mut Chance, connection: 
             | ErrorCode::KafkaStorageError
             | ErrorCode::UnknownTopicOrPartition
             | ErrorCode::ReplicaNotAvailable => {}
-            other => clients.history.borrow_mut().broken(Rule::Topic, None, format!("a move is answered {other:?}")),
+            other => clients.history.borrow_mut().broken(Rule::Topic, None, format!("AlterReplicaLogDirs returned {other:?}")),
         }
     }
     Ok(())
@@ -365,14 +365,14 @@ async fn make(clients: &Clients, chance: &mut Chance, connection: &mut Connectio
     match error(made.error_code) {
         ErrorCode::None => clients.learn(Topic { name: name.to_owned(), id: made.topic_id, partitions }, false),
         ErrorCode::TopicAlreadyExists => find(clients, connection, name).await?,
-        // The disk is full, or fails: it is tried again.
+        // The disk is full or failing; the caller retries.
         ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(Lost),
         other => panic!("CreateTopics {name}: {other:?}"),
     }
     Ok(())
 }
 
-/// An earlier request has made it, and its answer was lost.
+/// Looks up a topic that was created by an earlier request whose response was lost.
 async fn find(clients: &Clients, connection: &mut Connection, name: &str) -> Result<(), Lost> {
     for topic in list_topics(connection).await? {
         let deleted = clients.history.borrow().is_deleted(topic.id.0);
@@ -392,14 +392,14 @@ async fn delete(clients: &Clients, connection: &mut Connection) -> Result<(), Lo
     let answer = connection.ask(&request, 6).await?;
     let response: DeleteTopicsResponse<'_> = answer.message();
     match error(response.responses[0].error_code) {
-        // Unknown: an earlier request has deleted it, and its answer was lost.
+        // UnknownTopicId: an earlier request deleted the topic, but its response was lost.
         ErrorCode::None | ErrorCode::UnknownTopicId => {
             clients.history.borrow_mut().topic_deleted(topic.id.0);
             clients.topics.borrow_mut().retain(|known| known.id != topic.id);
         }
         ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(Lost),
         other => {
-            let what = format!("DeleteTopics answers {other:?}");
+            let what = format!("DeleteTopics returned {other:?}");
             clients.history.borrow_mut().broken(Rule::Topic, None, what);
         }
     }

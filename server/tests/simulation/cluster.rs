@@ -1,4 +1,5 @@
-//! Brokers in simulation, each with its machine and its lives: start, end, what it said when it did not start.
+//! Simulated brokers, each on its own machine: starting and restarting them, changing their disks, and collecting their
+//! fatal errors. A "run" is one process lifetime.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,53 +26,53 @@ use engine::stats::CoreStats;
 
 use watch::Watch;
 
-// Also for the tests that take this file by its path.
+// The explicit path is needed by tests that include this file with a `path` attribute.
 #[path = "watch.rs"]
 mod watch;
 
 pub(crate) const PORT: u16 = 9092;
 pub(crate) const DATA_DIR: &str = "/data";
-/// The data directories that there may be, each on a disk of its own.
+/// The available data directories, each on its own disk.
 const DATA_DIRS: [&str; 3] = [DATA_DIR, "/data-2", "/data-3"];
 const DISK_BYTES: u64 = 1 << 40;
 
-/// What of a broker's configuration a seed draws.
+/// The broker options that vary by seed.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
-    /// For each shard: small, so that files are used again within a seed.
+    /// Journal size per shard. Kept small so that journal files are reused within one seed.
     pub(crate) journal_bytes: u64,
-    /// For each shard: small, so that reads come from the disk.
+    /// Memory per shard. Kept small so that reads go to disk.
     pub(crate) memory_bytes: u64,
-    /// Of the broker's configs, those that are not at their default.
+    /// Broker configs that differ from their defaults.
     pub(crate) settings: BTreeMap<String, String>,
-    /// Batches of at least so many bytes are written straight to their segment.
+    /// Batches of at least this size bypass the journal and are written directly to their segment.
     pub(crate) past_journal_bytes: Option<usize>,
-    /// Growth of a coordinator's log after which its state is written anew: small, so that it often is.
+    /// Growth of a coordinator's log that triggers a snapshot. Kept small so that snapshots are frequent.
     pub(crate) snapshot_after_bytes: Option<u64>,
-    /// Descriptors for segments, for each shard; `None` for as many as it likes.
+    /// Limit on open segment files per shard; `None` means unlimited.
     pub(crate) segment_descriptors: Option<usize>,
     /// How many data directories there are.
     pub(crate) data_dirs: usize,
 }
 
-/// The process's descriptors that leave each shard so many for its segments.
+/// Returns the process descriptor limit that leaves each shard `segments` descriptors for segment files.
 fn descriptors(shards: usize, segments: usize) -> usize {
     2 * (METADATA_DESCRIPTORS + shards * (JOURNAL_DESCRIPTORS + segments))
 }
 
-/// Brokers, and the machine of their clients. Whoever has one broker alone speaks to the cluster as to that one.
+/// The brokers and the client machine. Dereferences to the first broker, for single-broker tests.
 pub(crate) struct Cluster {
     brokers: Vec<Broker>,
     pub(crate) clients: NodeId,
 }
 
 impl Cluster {
-    /// Of one broker. `ready` tells, from here on, whether clients can connect.
+    /// Creates a single-broker cluster. `ready` is set once a started broker accepts connections.
     pub(crate) fn new(seed: u64, faults: Faults, layout: Layout, ready: Rc<Cell<bool>>) -> Cluster {
         Cluster::of(World::new(seed, faults), vec![(layout, ready)])
     }
 
-    /// Of several, whose ids count from 1.
+    /// Creates one broker per entry, with node ids starting at 1.
     pub(crate) fn of(world: World, brokers: Vec<(Layout, Rc<Cell<bool>>)>) -> Cluster {
         let world = Rc::new(world);
         let broker = |(node_id, (layout, ready))| Broker::new(&world, node_id, layout, ready);
@@ -85,7 +86,8 @@ impl Cluster {
         &self.brokers
     }
 
-    /// From their next lives on the brokers are one cluster, which the first so many found.
+    /// Configures the brokers to form one cluster at their next start. The first `controllers` brokers bootstrap the
+    /// quorum.
     pub(crate) fn tie_together(&self, controllers: usize) {
         let for_nodes = |broker: &Broker| SocketAddr::new(broker.address.ip(), PORT + 1);
         let listed = self.brokers[..controllers].iter().map(|broker| (broker.node_id, for_nodes(broker).to_string()));
@@ -115,22 +117,22 @@ impl Deref for Cluster {
     }
 }
 
-/// A broker's machine, and its life if it has one.
+/// A simulated machine and the broker process on it, if any.
 pub(crate) struct Broker {
     pub(crate) world: Rc<World>,
-    /// The machine.
+    /// The simulated machine that the broker runs on.
     pub(crate) broker: NodeId,
     pub node_id: i32,
     pub(crate) address: SocketAddr,
     layout: RefCell<Layout>,
     cluster: RefCell<Option<ClusterConfig>>,
-    /// Of the life that began last.
+    /// Shard count of the latest run.
     shards: Cell<usize>,
-    /// Of that life too, in another order in each.
+    /// Data directories of the latest run. The order changes between runs.
     data_dirs: RefCell<Vec<PathBuf>>,
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
-    /// This life, whose cores show what they count.
+    /// Configuration of the latest run, which gives access to the per-core stats.
     life: RefCell<Option<Arc<BrokerConfig>>>,
     watch: Rc<Watch>,
 }
@@ -155,31 +157,32 @@ impl Broker {
         }
     }
 
-    /// That of the next life.
+    /// Returns the options for the next start.
     pub(crate) fn layout(&self) -> Layout {
         self.layout.borrow().clone()
     }
 
-    /// The next lives have another layout: an operator may change it between any two.
+    /// Replaces the options for later starts, as an operator may do at any restart.
     pub(crate) fn redraw(&self, layout: Layout) {
         *self.layout.borrow_mut() = layout;
     }
 
-    /// The next lives have journals and memory of these sizes, for each shard.
+    /// Sets the per-shard journal and memory sizes for later starts.
     pub(crate) fn resize(&self, journal_bytes: u64, memory_bytes: u64) {
         let mut layout = self.layout.borrow_mut();
         (layout.journal_bytes, layout.memory_bytes) = (journal_bytes, memory_bytes);
     }
 
-    /// Journal and memory of the next life, for each shard.
+    /// Returns the per-shard (journal, memory) sizes in bytes for the next start.
     pub(crate) fn sizes(&self) -> (u64, u64) {
         let layout = self.layout.borrow();
         (layout.journal_bytes, layout.memory_bytes)
     }
 
-    /// Starts a life of the broker, with so many shards and one core for the metadata. As in its `main`, a core
-    /// that fails ends the process. `accept_loss` is the operator's word on logs whose end damage has made unsure.
-    /// The data directories are given in another order each time.
+    /// Starts the broker with `shards` shards and one metadata core, rotating the order of the data directories.
+    ///
+    /// As in `main`, a failing core ends the process. `accept_loss` is the operator's consent to serve logs whose end
+    /// is uncertain because of corruption.
     pub(crate) fn start(&self, shards: usize, accept_loss: bool) {
         let data_dirs = self.layout.borrow().data_dirs;
         self.data_dirs.borrow_mut().truncate(data_dirs);
@@ -187,7 +190,7 @@ impl Broker {
         self.start_again(shards, accept_loss);
     }
 
-    /// That of its listener, which its setting `listeners` names.
+    /// Returns the security protocol named by the `listeners` setting, or plaintext by default.
     pub(crate) fn protocol(&self) -> Protocol {
         self.layout
             .borrow()
@@ -197,7 +200,7 @@ impl Broker {
             .unwrap_or(Protocol::Plaintext)
     }
 
-    /// The same, with the directories as they were.
+    /// Like `start`, but keeps the data directories and their order.
     pub(crate) fn start_again(&self, shards: usize, accept_loss: bool) {
         self.ready.set(false);
         self.shards.set(shards);
@@ -209,7 +212,7 @@ impl Broker {
             shards,
             journal_bytes: layout.journal_bytes * shards as u64,
             memory_bytes: layout.memory_bytes * shards as u64,
-            settings: Settings::new(self.node_id, layout.settings).expect("a test sets what is valid"),
+            settings: Settings::new(self.node_id, layout.settings).expect("the test's settings are valid"),
             accept_loss,
             past_journal_bytes: layout.past_journal_bytes,
             snapshot_after_bytes: layout.snapshot_after_bytes,
@@ -221,7 +224,7 @@ impl Broker {
         let flags = SecurityConfig { is_insecure: true, ..Default::default() };
         let security =
             Security::new(&[ListenerConfig::new(self.protocol(), self.address)], &node.settings.static_configs, &flags);
-        let security = security.expect("a test sets what is valid");
+        let security = security.expect("the test's security settings are valid");
         let config = Arc::new(BrokerConfig { node: Arc::new(node), security, shared: Shared::default() });
         *self.life.borrow_mut() = Some(config.clone());
         self.watch.begin();
@@ -244,15 +247,15 @@ impl Broker {
         });
     }
 
-    /// What is wrong if the process has had more files open than the log may have.
+    /// Returns an error message if the peak number of open files exceeded the storage layer's limit.
     pub(crate) fn too_many_files(&self) -> Option<String> {
         let segments = self.layout.borrow().segment_descriptors?;
         let (most, may_be) =
             (self.world.most_open_files(self.broker), log_descriptors(descriptors(self.shards.get(), segments)));
-        (most > may_be).then(|| format!("{most} files were open, {may_be} may be"))
+        (most > may_be).then(|| format!("{most} files were open, but the limit is {may_be}"))
     }
 
-    /// Leaves no more room than `spare` bytes on the disks: on all of them, or on that of one data directory, by its number.
+    /// Leaves at most `spare` bytes free on all disks, or on the disk of the data directory with index `only`.
     pub(crate) fn fill_disks(&self, only: Option<usize>, spare: u64) {
         self.world.set_disk_capacity(self.broker, DISK_BYTES);
         let data_dirs = self.data_dirs.borrow();
@@ -262,17 +265,17 @@ impl Broker {
         }
     }
 
-    /// The disks have room again.
+    /// Restores the full capacity of all disks.
     pub(crate) fn give_room(&self) {
         self.world.set_disk_capacity(self.broker, DISK_BYTES);
     }
 
-    /// The next lives have a blank disk, and no other.
+    /// Simulates disk replacement: later runs use a single empty disk.
     pub(crate) fn lose_disk(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[1].into()]);
     }
 
-    /// Copies the data directory, between two lives.
+    /// Copies the data directory to a spare disk. The broker must be stopped.
     pub(crate) fn copy_disk(&self) {
         for (path, _) in self.world.files(self.broker) {
             if let Some((name, content)) =
@@ -283,17 +286,17 @@ impl Broker {
         }
     }
 
-    /// The next lives have that copy, and no other disk.
+    /// Makes later runs use only the copy made by `copy_disk`.
     pub(crate) fn go_back_to_copy(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[2].into()]);
     }
 
-    /// Shards of the life that began last.
+    /// Returns the shard count of the latest run.
     pub(crate) fn shards(&self) -> usize {
         self.shards.get()
     }
 
-    /// Whether the next life, if it has as many cores, finds the room that this one is to keep for it.
+    /// Returns whether the reserve files hold the disk space needed to restart with the same core count.
     pub(crate) fn has_reserves(&self) -> bool {
         let (journal_bytes, memory_bytes) = self.sizes();
         let file_bytes = journal_bytes / JOURNAL_FILES as u64;
@@ -302,7 +305,7 @@ impl Broker {
         let files = self.world.files(self.broker);
         let data_dirs = self.data_dirs.borrow();
         let dir_of = |shard: usize| &data_dirs[shard % data_dirs.len()];
-        // The metadata log uses what a journal on its disk keeps.
+        // The metadata log uses the reserve of a journal on the same disk.
         let metadata =
             data_dirs.iter().find(|dir| files.iter().any(|(file, _)| file.starts_with(dir.join("@metadata"))));
         (0..self.shards.get()).any(|shard| metadata == Some(dir_of(shard)))
@@ -312,7 +315,8 @@ impl Broker {
             })
     }
 
-    /// What is wrong with where logs are, once nothing moves any more: each has one directory.
+    /// Returns an error message if a log has two directories or a move left a temporary copy. Call after all moves have
+    /// finished.
     pub(crate) fn misplaced(&self) -> Option<String> {
         let mut places: BTreeMap<OsString, PathBuf> = BTreeMap::new();
         self.world.files(self.broker).into_iter().find_map(|(path, _)| {
@@ -325,7 +329,7 @@ impl Broker {
         })
     }
 
-    /// Whether clients can connect in this life.
+    /// Returns whether the latest run has started accepting connections.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready.get()
     }
@@ -340,12 +344,13 @@ impl Broker {
         self.world.is_running(self.broker)
     }
 
-    /// What is wrong with a broker that serves although nobody has asked it anything for some seconds: whoever waits has
-    /// gone, what was kept for requests is given back, and of batches no more is held than the cache may, and what is in no
-    /// segment yet.
+    /// Returns an error message if a broker that has been idle for a few seconds still holds resources.
+    ///
+    /// No request may be waiting, all request memory must be released, and batch memory must fit the cache limit plus
+    /// the data not yet drained to segments.
     pub(crate) fn restless(&self) -> Option<String> {
         let budgets = Accounts::new(self.sizes().1);
-        // A part of what others leave idle is as much again at most.
+        // Borrowing idle memory at most doubles the cache limit.
         let kept = 2 * budgets.limit(Memory::TailCache) + budgets.limit(Memory::Undrained);
         let of_requests = [
             Memory::ReceivedSmall,
@@ -357,21 +362,21 @@ impl Broker {
         ];
         let cores = self.stats();
         cores.iter().find_map(|core| {
-            let held = |class: Memory| usize::try_from(core.accounts[class as usize].get()).expect("bytes");
+            let held = |class: Memory| usize::try_from(core.accounts[class as usize].get()).expect("memory usage is not negative");
             if core.waiting.get() > 0 {
-                return Some(format!("{} requests wait that nobody has asked", core.waiting.get()));
+                return Some(format!("{} requests are still waiting on an idle broker", core.waiting.get()));
             }
             if let Some(class) = of_requests.into_iter().find(|class| held(*class) > 0) {
-                return Some(format!("{class:?} holds {} bytes for nobody", held(class)));
+                return Some(format!("{class:?} still holds {} bytes on an idle broker", held(class)));
             }
             let (tail, undrained) = (held(Memory::TailCache), held(Memory::Undrained));
-            // A buffer that stays is half full of what is in no segment yet.
+            // A pinned buffer is at least half full of undrained data.
             let pinned = 2 * undrained;
             (tail > kept + pinned).then(|| format!("the tail cache holds {tail} bytes of {kept}, with {pinned} pinned"))
         })
     }
 
-    /// What is held for other things than logs, with its bytes.
+    /// Returns the bytes in use per memory class, omitting empty classes and those used by logs.
     pub(crate) fn remembered(&self) -> Vec<(Memory, i64)> {
         let cores = self.stats();
         let is_other = |class: &Memory| !matches!(class, Memory::TailCache | Memory::Undrained | Memory::Partitions);
@@ -380,20 +385,20 @@ impl Broker {
         held.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
-    /// Bytes of batches that the cores hold.
+    /// Returns the bytes in the tail caches of all cores.
     pub(crate) fn tail_bytes(&self) -> i64 {
         let cores = self.stats();
         cores.iter().map(|core| core.accounts[Memory::TailCache as usize].get()).sum()
     }
 
-    /// What the cores of this life count.
+    /// Returns the per-core stats of the latest run.
     pub(crate) fn stats(&self) -> Vec<Arc<CoreStats>> {
         let life = self.life.borrow();
-        let life = life.as_ref().expect("a broker that serves");
-        life.shared.stats.lock().expect("nobody panics with it").clone()
+        let life = life.as_ref().expect("the broker has been started");
+        life.shared.stats.lock().expect("the stats lock is not poisoned").clone()
     }
 
-    /// Why lives ended by themselves, since this was asked last.
+    /// Returns the fatal errors that stopped the broker since the last call.
     pub(crate) fn take_failures(&self) -> Vec<String> {
         self.failures.take()
     }

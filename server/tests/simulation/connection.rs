@@ -1,4 +1,4 @@
-//! A client's end of a connection: Kafka's frames over the simulated network, with patience that ends.
+//! A Kafka client connection over the simulated network, with timeouts.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -10,30 +10,30 @@ use engine::protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateRespon
 use engine::protocol::{ApiKey, Decoder, Message, Request, ResponseHeader, next_frame, request_frame};
 use futures_lite::future;
 
-/// Longer than any request's own timeout: a broker that says nothing for so long has forgotten it.
+/// I/O timeout. It exceeds every request's own timeout, so a response that takes longer will never arrive.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 thread_local! {
-    /// As whom connections on this thread log in by PLAIN when they are opened. The password is the name.
+    /// The SASL/PLAIN user for new connections on this thread, if any. The password equals the user name.
     pub(crate) static USER: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// The connection is lost, or nothing came for too long: what was asked may have happened or not.
+/// The connection failed or timed out. Requests in flight may or may not have taken effect.
 #[derive(Debug)]
 pub(crate) struct Lost;
 
-/// A connection. After a [`Lost`] it is of no more use.
+/// A client connection. It is unusable after a [`ConnectionLost`] error.
 pub(crate) struct Connection {
     io: Io,
     stream: Stream,
     arrived: BytesMut,
     sent: i32,
     answered: i32,
-    /// How many crashes there had been when it was opened: what it brings was said before the next one.
+    /// The broker's crash count when the connection was opened. All its responses precede the next crash.
     pub(crate) crashes: u64,
 }
 
-/// An answer's frame, from which its message is read.
+/// A received response whose body is not yet decoded.
 pub(crate) struct Answer {
     frame: Bytes,
     body: usize,
@@ -41,11 +41,11 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// The message. A frame that does not hold it, and nothing else, is a broken broker.
+    /// Decodes the body. Panics if it is malformed or has trailing bytes.
     pub(crate) fn message<'a, M: Message<'a>>(&'a self) -> M {
         let mut decoder = Decoder::new(&self.frame[self.body..]);
-        let message = M::decode(&mut decoder, self.version).expect("an answer that can be read");
-        decoder.finish().expect("nothing follows the answer");
+        let message = M::decode(&mut decoder, self.version).expect("the response decodes");
+        decoder.finish().expect("the response has no trailing bytes");
         message
     }
 }
@@ -67,11 +67,11 @@ impl Connection {
         self.io.now()
     }
 
-    /// Sends a request without waiting for its answer.
+    /// Sends a request without waiting for the response.
     pub(crate) async fn send<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Result<(), Lost> {
         self.sent += 1;
         let chunks =
-            request_frame(version, self.sent, Some("simulation"), request).expect("a request that can be written");
+            request_frame(version, self.sent, Some("simulation"), request).expect("the request encodes");
         let write = async { self.stream.write(chunks).await.map_err(|_| Lost) };
         let late = async {
             self.io.sleep(PATIENCE).await;
@@ -80,13 +80,13 @@ impl Connection {
         future::or(write, late).await
     }
 
-    /// The next answer, which must be that of the oldest request that has none.
+    /// Receives the next response and asserts that it matches the oldest request in flight.
     pub(crate) async fn receive(&mut self, api_key: ApiKey, version: i16) -> Result<Answer, Lost> {
         let frame = self.frame().await?;
         let mut decoder = Decoder::new(&frame);
-        let header = ResponseHeader::decode(&mut decoder, api_key, version).expect("a response header");
+        let header = ResponseHeader::decode(&mut decoder, api_key, version).expect("the response header decodes");
         self.answered += 1;
-        assert_eq!(header.correlation_id, self.answered, "answers come in the order of their requests");
+        assert_eq!(header.correlation_id, self.answered, "responses arrive in request order");
         let body = frame.len() - decoder.remaining().len();
         Ok(Answer { frame, body, version })
     }
@@ -99,7 +99,7 @@ impl Connection {
     async fn frame(&mut self) -> Result<Bytes, Lost> {
         let deadline = self.io.now() + PATIENCE;
         loop {
-            if let Some(frame) = next_frame(&mut self.arrived, 64 << 20).expect("a frame of a bearable size") {
+            if let Some(frame) = next_frame(&mut self.arrived, 64 << 20).expect("the frame size is within the limit") {
                 return Ok(frame);
             }
             let mut buffer = std::mem::take(&mut self.arrived);

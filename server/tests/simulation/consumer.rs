@@ -1,4 +1,4 @@
-//! Consumers: they follow partitions by Fetch, go back now and then, and ask where logs begin and end.
+//! Simulated consumers. They fetch partitions, occasionally seek backwards, and query log start and end offsets.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,19 +19,19 @@ use crate::chance::Chance;
 use crate::clients::{CHURN, Clients, error, place};
 use crate::connection::{Connection, Lost};
 
-/// The timestamps that stand for a log's end and its start.
+/// The ListOffsets timestamp that requests the log end offset.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 
-/// A partition that a consumer follows.
+/// A consumer's position in one partition.
 pub(crate) struct Followed {
     pub(crate) name: String,
     pub(crate) topic: Uuid,
     pub(crate) partition: i32,
     pub(crate) offset: i64,
-    /// What anybody had been told of its ends before the request that is under way.
+    /// The highest (end, start) offsets that any client had seen before the current request was sent.
     floor: (i64, i64),
-    /// The log does not hold its offset any more.
+    /// Whether retention has deleted the record at `offset`.
     is_behind: bool,
     pub(crate) closed: bool,
 }
@@ -84,7 +84,7 @@ impl Consumer {
             0 => self.list_offsets(connection).await,
             1 => self.ask_epochs(connection).await,
             2 => {
-                // From somewhere before: what was read once is read again, from the disk perhaps.
+                // Seek backwards to reread records, possibly from disk.
                 for followed in &mut self.followed {
                     followed.offset = self.chance.below(followed.offset as u64 + 1) as i64;
                 }
@@ -122,7 +122,7 @@ impl Consumer {
                 ErrorCode::None | ErrorCode::UnknownTopicOrPartition => {}
                 ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => {}
                 other => {
-                    let what = format!("ListOffsets answers {other:?}");
+                    let what = format!("ListOffsets returned {other:?}");
                     self.clients.history.borrow_mut().broken(Rule::Stuck, Some(place), what);
                 }
             }
@@ -146,7 +146,7 @@ impl Consumer {
         let response: OffsetForLeaderEpochResponse<'_> = answer.message();
         for (followed, topic) in self.followed.iter().zip(&response.topics) {
             let told = &topic.partitions[0];
-            // There is one epoch: its end is the log's, of which all that is told is durable.
+            // There is only one leader epoch, so its end offset is the durable end of the log.
             if error(told.error_code) == ErrorCode::None && told.leader_epoch == 0 && is_stable(&self.clients, followed)
             {
                 let place = place(followed.topic, followed.partition);
@@ -157,7 +157,7 @@ impl Consumer {
     }
 }
 
-/// Asks where these logs begin or end.
+/// Builds a ListOffsets request for the given partitions.
 fn ends_of<'a>(followed: impl Iterator<Item = &'a Followed>, timestamp: i64) -> ListOffsetsRequest<'static> {
     let topic = |followed: &Followed| ListOffsetsTopic {
         name: followed.name.clone().into(),
@@ -170,7 +170,7 @@ fn ends_of<'a>(followed: impl Iterator<Item = &'a Followed>, timestamp: i64) -> 
     ListOffsetsRequest { replica_id: -1, topics: followed.map(topic).collect(), ..Default::default() }
 }
 
-/// Goes on where the logs begin that have given up what was to be read next. Whether any did.
+/// Resets out-of-range positions to the log start offset. Returns true if any position was reset.
 async fn catch_up(clients: &Clients, connection: &mut Connection, followed: &mut [Followed]) -> Result<bool, Lost> {
     let mut behind: Vec<_> = followed.iter_mut().filter(|followed| followed.is_behind).collect();
     if behind.is_empty() {
@@ -199,13 +199,13 @@ async fn catch_up(clients: &Clients, connection: &mut Connection, followed: &mut
     Ok(gets_on)
 }
 
-/// Whether the followed topic's name stands for it for as long as it lives: one that is deleted and made
-/// again is another one, and by name alone nobody can tell which of them answered.
+/// Returns whether the topic name identifies a single topic. The churn topic is recreated under the same name, so
+/// responses by name are ambiguous.
 fn is_stable(clients: &Clients, followed: &Followed) -> bool {
     !clients.load.churn || followed.name != CHURN
 }
 
-/// One Fetch of all that is followed: (version, longest wait in ms, most bytes). Whether it gave any record.
+/// Sends one Fetch for all positions. Returns true if it received records or advanced a position.
 pub(crate) async fn fetch(
     clients: &Clients,
     connection: &mut Connection,
@@ -239,14 +239,15 @@ pub(crate) async fn fetch(
                 followed.partition == data.partition_index
                     && (if version < 13 { followed.name == *topic.topic } else { followed.topic == topic.topic_id })
             };
-            let followed = followed.iter_mut().find(is_it).expect("an answer is to a question");
+            let followed = followed.iter_mut().find(is_it).expect("the response contains only requested partitions");
             gave |= take(clients, connection, followed, data);
         }
     }
     Ok(gave | catch_up(clients, connection, followed).await?)
 }
 
-/// Takes one partition's part of an answer; whether there were records.
+/// Records one partition of a Fetch response in the history. Returns true if it had records or a corrupt offset was
+/// skipped.
 fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, data: &PartitionData<'_>) -> bool {
     let place = place(followed.topic, followed.partition);
     let mut history = clients.history.borrow_mut();
@@ -273,7 +274,7 @@ fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, dat
         }
         ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => return false,
         other => {
-            history.broken(Rule::Stuck, Some(place), format!("Fetch answers {other:?}"));
+            history.broken(Rule::Stuck, Some(place), format!("Fetch returned {other:?}"));
             followed.closed = true;
             return false;
         }
@@ -294,7 +295,7 @@ fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, dat
     clients.note_known(records.iter().map(|(_, value)| *value), connection.crashes);
     if let Some((last, _)) = records.last() {
         if *last < followed.offset {
-            history.broken(Rule::Gap, Some(place), format!("a read from {} gives what is before it", followed.offset));
+            history.broken(Rule::Gap, Some(place), format!("a fetch from offset {} returned only earlier records", followed.offset));
             followed.closed = true;
         }
         followed.offset = followed.offset.max(last + 1);
@@ -302,15 +303,15 @@ fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, dat
     !records.is_empty()
 }
 
-/// The (offset, value) of whole batches.
+/// Appends the (offset, value) pairs of all batches in `bytes` to `records`.
 fn unpack(bytes: &[u8], records: &mut Vec<(i64, u64)>) -> Result<(), String> {
     for batch in batches(bytes) {
-        unpack_batch(&batch.map_err(|error| format!("a batch: {error}"))?, records)?;
+        unpack_batch(&batch.map_err(|error| format!("invalid batch: {error}"))?, records)?;
     }
     Ok(())
 }
 
-/// The (offset, value) of a batch.
+/// Verifies the batch's CRC and appends its (offset, value) pairs to `records`.
 pub(crate) fn unpack_batch(batch: &BatchView<'_>, records: &mut Vec<(i64, u64)>) -> Result<(), String> {
     if !batch.crc_ok() {
         return Err("a batch's CRC does not match".to_owned());
@@ -319,7 +320,7 @@ pub(crate) fn unpack_batch(batch: &BatchView<'_>, records: &mut Vec<(i64, u64)>)
     let found = batch.records(&mut Scratch::new(), &mut plain, 64 << 20).map_err(|error| error.to_string())?;
     for record in found {
         let record = record.map_err(|error| error.to_string())?;
-        let value = record.value.and_then(payload::read).ok_or("a value that nobody wrote")?;
+        let value = record.value.and_then(payload::read).ok_or("the record value was not written by any producer")?;
         records.push((batch.base_offset() + i64::from(record.offset_delta), value));
     }
     Ok(())

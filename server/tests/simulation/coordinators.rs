@@ -1,8 +1,9 @@
-//! One seed of groups and transactions: the lives of a broker as in the other workload, with transactional producers,
-//! readers, members of groups of both protocols, observers and a late operator as its clients.
+//! The group and transaction workload. The broker crashes and restarts as in the produce/consume workload. The clients
+//! are transactional producers, readers, members of both group protocols, offset observers and an operator whose
+//! requests arrive late.
 //!
-//! Nothing is damaged at rest: there the ledger of the other workload would have to know which coordinator's record
-//! a lost group was, to say whose promise that excuses.
+//! Data at rest is not corrupted. To decide which losses that would excuse, the fault ledger would have to know which
+//! coordinator records each lost commit group held.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,12 +20,12 @@ use crate::seed::{Outcome, draw_faults};
 use crate::shared::{Line, Load, Shared, administrate, list};
 use crate::{classic, offsets, operator, readers, reconciling, transactions};
 
-/// Each seed has at least so many ends of transactions and commits of offsets acknowledged.
+/// Minimum number of acknowledged transaction ends and offset commits per seed.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 150;
-/// Apart from the other workload's, so that the seeds of both are not alike.
+/// Random stream id, distinct from that of the produce/consume workload so that equal seeds behave differently.
 const STREAM: u64 = 0x636f_6f72_6400;
 
-/// Lives the seed.
+/// Runs the workload for one seed.
 pub(crate) fn live(seed: u64) -> Outcome {
     let mut chance = Chance::new(seed, STREAM);
     let ready = Rc::new(Cell::new(false));
@@ -57,7 +58,7 @@ fn draw_load(chance: &mut Chance) -> Load {
 }
 
 fn draw_sizes(chance: &mut Chance) -> (u64, u64) {
-    // The smallest in which a coordinator's largest batch finds room.
+    // 128 KiB is the smallest journal file that fits a coordinator's largest batch.
     let journal_bytes = 8 * *chance.pick(&[128 << 10, 128 << 10, 256 << 10, 1 << 20]);
     (journal_bytes, *chance.pick(&[16 << 10, 128 << 10, 32 << 20]))
 }
@@ -139,8 +140,7 @@ impl Workload for Shared {
         self.transactions.borrow_mut().broken(checker::Rule::Stuck, None, what.to_owned());
     }
 
-    /// Waits until no transaction is open any more, reads every list from its start to its end, and looks at what is
-    /// committed.
+    /// Waits until no transaction is open, reads every partition in full, and fetches the committed offsets.
     fn sweep(self: Rc<Self>, cluster: &Cluster) {
         let shared = self.clone();
         let is_swept = cluster.world.block_on(cluster.clients, move |io| async move {
@@ -155,7 +155,7 @@ impl Workload for Shared {
             futures_lite::future::or(sweep(shared, io), late).await
         });
         if !is_swept {
-            self.stuck("a transaction does not end, or what is committed is not told");
+            self.stuck("a transaction never ended, or committed offsets could not be fetched");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The other workloads over SASL, with all their faults, as a user whose ACLs change all the time.
+//! Runs the other workloads, with all their faults, over SASL as a user whose ACLs keep changing.
 //!
-//! A kind of resource has either no ACL, which allows everybody, or one that allows this user. So no denial is ever right, in whichever
-//! order the changes arrive, and the workloads' own judges see one. What must be denied is judged in `secured.rs`.
+//! Each resource type has either no ACL, which allows everyone, or one that allows this user. Any denial is therefore a
+//! bug, whatever the order of the changes, and the workload's checkers report it. The `secured` tests cover requests
+//! that must be denied.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -18,15 +19,15 @@ use crate::secured::change_acl;
 use crate::seed::Outcome;
 
 const USER: &str = "admin";
-/// In one seed: some last for hours.
+/// Limit on ACL changes per seed, because some seeds run for simulated hours.
 const CHANGES: usize = 300;
 
 thread_local! {
-    /// How many changes were made in the seed that lives on this thread.
+    /// Number of ACL changes made by the seed running on this thread.
     static MADE: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Lives a seed of that workload so.
+/// Runs one seed of `workload` with SASL and changing ACLs.
 pub(crate) fn live(workload: fn(u64) -> Outcome, seed: u64) -> Outcome {
     connection::USER.set(Some(USER));
     let mut outcome = workload(seed);
@@ -35,7 +36,8 @@ pub(crate) fn live(workload: fn(u64) -> Outcome, seed: u64) -> Outcome {
     outcome
 }
 
-/// Makes the brokers of a guarded seed ask who is there, and begins to change their ACLs.
+/// Enables SASL and the authorizer on all brokers and starts changing ACLs. Does nothing unless called under
+/// `run_seed`.
 pub(crate) fn prepare(cluster: &Cluster) {
     if connection::USER.get().is_none() {
         return;

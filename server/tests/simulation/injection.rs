@@ -1,13 +1,15 @@
-//! Errors at every place: short scripted lives, in which the n-th disk operation fails, for each n.
+//! Systematic error injection: short scripts in which the n-th disk operation fails, for each n.
 //!
-//! Chance seldom puts an error where a few steps later it matters: a flush refused just after a new segment, a success
-//! later, the power gone before that directory's next file. Here a script is lived once without errors, which counts its
-//! operations; then once for each of them and each error. After the error the life goes on: what was a lack must be
-//! waited out by the broker itself, from an error of the disk it may end and is started again. When the script is done
-//! the power goes, nothing unflushed is kept, and the next life must have all that was acknowledged and take more.
+//! Random faults rarely hit the one operation that matters a few steps later, for example a failed flush right after a
+//! segment roll, followed by a power loss. So each script first runs without errors to count its disk operations, and
+//! then once per operation and error.
 //!
-//! `EVERY=1 cargo test -p corelog --test simulation injection` takes each operation, not every 13th of them from `FROM`
-//! on; `LIFE` names one script, `CODE` one error and `NTH` one operation.
+//! The script continues after the error. The broker must outlast resource exhaustion by itself; after an I/O error it
+//! may exit and is restarted. At the end a power loss discards everything unflushed. The restarted broker must have all
+//! acknowledged data and accept more.
+//!
+//! By default every 13th operation fails, starting at `FROM`. `EVERY=1 cargo test -p corelog --test simulation
+//! injection` covers all of them. `LIFE` selects one script, `CODE` one error and `NTH` one operation.
 
 pub(crate) mod full;
 pub(crate) mod stuck;
@@ -35,17 +37,17 @@ use Step::{Append, Commit, Create, Delete, DeleteRecords, Restart, Transaction, 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How long a step is tried on a disk that stays full.
 const FULL_PATIENCE: Duration = Duration::from_secs(2);
-/// What is still to be tried again is done by then.
+/// Time after which all of the broker's pending retries have finished.
 const QUIET: Duration = Duration::from_secs(4);
 const BLOCK: u64 = 4096;
-/// How often a client that is given up looks whether it is.
+/// How often a client task checks whether it was cancelled.
 const GLANCE: Duration = Duration::from_millis(20);
-/// A start takes no longer, in virtual time.
+/// Maximum startup time, in virtual time.
 const START: Duration = Duration::from_secs(10);
-/// A segment that nothing but its size ends.
+/// A `segment.ms` so long that segments roll only by size.
 const STILL: &str = "604800000";
 
-/// A scripted life, or several.
+/// A broker configuration and the steps to run against it.
 struct Script {
     name: &'static str,
     shards: usize,
@@ -58,12 +60,12 @@ const fn script(name: &'static str, shards: usize, steps: &'static [Step]) -> Sc
     Script { name, shards, journal_bytes: 512 << 10, past_journal_bytes: None, steps }
 }
 
-/// The least journal in which a coordinator's largest batch finds room.
+/// Builds a script with the smallest journal that fits a coordinator's largest batch.
 const fn coordinators(name: &'static str, shards: usize, steps: &'static [Step]) -> Script {
     Script { journal_bytes: 1 << 20, ..script(name, shards, steps) }
 }
 
-/// Journals of 512 KiB have files of 64 KiB: a few batches of 20 kB make a checkpoint.
+/// All scripts. A 512 KiB journal has 64 KiB files, so a few 20 kB batches trigger a checkpoint.
 const SCRIPTS: [Script; 15] = [
     script("drain", 1, &[Create("t", 1, STILL), Append("t", 0, 12, 20_000), Wait(1500), Append("t", 0, 2, 100)]),
     script(
@@ -83,7 +85,7 @@ const SCRIPTS: [Script; 15] = [
         ],
     ),
     script("full_journal", 1, &[Create("t", 3, STILL), Append("t", 0, 30, 20_000), Append("t", 1, 6, 20_000)]),
-    // No ordinary journal file holds one of 40 000 bytes; the next life has smaller ones.
+    // A 40,000-byte batch does not fit a regular journal file. Smaller batches follow after the restart.
     script(
         "large_batches",
         2,
@@ -197,19 +199,19 @@ const BAD_FILE: Script = coordinators(
     &[Create("t", 2, STILL), Transaction("t", false), Append("t", 0, 8, 20_000), Append("t", 1, 2, 20_000)],
 );
 
-/// What becomes of a file between two lives.
+/// A fault applied to a file while the broker is stopped.
 #[derive(Debug, Clone, Copy)]
 enum Harm {
     Lost,
     Shortened,
-    /// Its last block, until it is written.
+    /// The last block is unreadable until it is rewritten.
     Unreadable,
-    /// Its last block, for good.
+    /// The last block is permanently unreadable.
     Dead,
     AllDead,
 }
 
-/// What goes wrong.
+/// The error that a failed disk operation returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Error {
     NoSpace,
@@ -231,22 +233,22 @@ impl Error {
     }
 }
 
-/// A life under way.
+/// One execution of a script.
 struct Life {
     script: &'static Script,
     cluster: Cluster,
     known: Rc<Known>,
     shards: usize,
-    /// What goes wrong in it.
+    /// The error injected in this run, if any.
     error: Option<Error>,
-    /// How often the broker ended by itself.
+    /// Number of times the broker exited by itself.
     ends: u64,
 }
 
-/// What a life came to.
+/// Statistics of a successful script run.
 struct Lived {
     operations: u64,
-    /// Whether the error struck.
+    /// Whether the error was actually injected.
     struck: bool,
     ends: u64,
 }
@@ -269,7 +271,8 @@ impl Life {
         Life { script, cluster, known: Rc::default(), shards: script.shards, error: None, ends: 0 }
     }
 
-    /// Lives the script and what comes after; `nth` is the operation that fails.
+    /// Runs the script, cuts the power, restarts and checks the data. `fault` gives the index of the failing operation
+    /// and its error.
     fn live(mut self, fault: Option<(u64, Error)>) -> Result<Lived, String> {
         if let Some((nth, error)) = fault {
             self.error = Some(error);
@@ -295,20 +298,20 @@ impl Life {
         self.cluster.take_failures();
     }
 
-    /// What lies in a directory of the data directory.
+    /// Lists the files under a subdirectory of the data directory.
     fn files(&self, dir: &str) -> Vec<PathBuf> {
         let dir = Path::new(DATA_DIR).join(dir);
         let files = self.cluster.world.files(self.cluster.broker).into_iter();
         files.map(|(path, _)| path).filter(|path| path.starts_with(&dir)).collect()
     }
 
-    /// A start that nothing disturbs.
+    /// Starts the broker and waits until it is ready.
     fn start_in_peace(&mut self) -> Result<(), String> {
         let (world, cluster) = (&self.cluster.world, &self.cluster);
         cluster.start(self.shards, false);
         world.run_until(START, || cluster.is_ready() || !cluster.is_running());
         let is_up = cluster.is_ready() && cluster.is_running();
-        if is_up { Ok(()) } else { Err(format!("the broker does not start: {:?}", cluster.take_failures())) }
+        if is_up { Ok(()) } else { Err(format!("the broker failed to start: {:?}", cluster.take_failures())) }
     }
 
     fn step(&mut self, step: Step) -> Result<(), String> {
@@ -325,7 +328,7 @@ impl Life {
         }
     }
 
-    /// Lets a client do the step; whether it got it done in this time.
+    /// Runs a step on a new client. Returns whether it finished within `timeout`.
     fn attempt(&mut self, step: Step, patience: Duration) -> Result<bool, String> {
         let done = Rc::new(Cell::new(false));
         let io = self.cluster.world.io(self.cluster.clients, 0);
@@ -368,7 +371,8 @@ impl Life {
         Ok(())
     }
 
-    /// One file of partition 0 is harmed between two lives: all else goes on, also after the next power loss.
+    /// Corrupts a file of partition 0, or a checkpoint mirror, while the broker is stopped. Checks that everything else
+    /// keeps working, also after a power loss.
     fn live_with_bad_file(mut self, harm: Harm, ending: &str, holds_records: bool) -> Result<(), String> {
         self.start_in_peace()?;
         for step in self.script.steps {
@@ -382,7 +386,7 @@ impl Life {
         };
         let mut files = self.cluster.world.files(self.cluster.broker);
         files.retain(|(path, len)| *len > 0 && is_it(path));
-        let (path, len) = files.pop().ok_or_else(|| format!("there is no {ending}"))?;
+        let (path, len) = files.pop().ok_or_else(|| format!("no file name ends with {ending}"))?;
         self.harm(harm, &path, len);
         if holds_records {
             let topic = self.known.topics.borrow()[0].id.0;
@@ -390,7 +394,7 @@ impl Life {
         }
         self.start_in_peace()?;
         self.step(Append("t", 1, 6, 20_000))?;
-        // The harmed partition takes it or not; and the journal goes round, whatever it still holds.
+        // The affected partition may reject this write. The journal must wrap around either way.
         self.attempt(Append("t", 0, 2, 20_000), FULL_PATIENCE)?;
         self.step(Append("t", 1, 80, 20_000))?;
         self.watch(QUIET, || false)?;
@@ -404,15 +408,16 @@ impl Life {
         let (world, broker) = (&self.cluster.world, self.cluster.broker);
         let last_block = len.saturating_sub(1) / BLOCK * BLOCK;
         match harm {
-            Harm::Lost => world.lose_file(broker, path).expect("it is there"),
-            Harm::Shortened => world.shorten_file(broker, path, len / 2 / BLOCK * BLOCK).expect("it is there"),
+            Harm::Lost => world.lose_file(broker, path).expect("the file exists"),
+            Harm::Shortened => world.shorten_file(broker, path, len / 2 / BLOCK * BLOCK).expect("the file exists"),
             Harm::Unreadable => assert!(world.make_unreadable(broker, path, last_block..len, false)),
             Harm::Dead => assert!(world.make_unreadable(broker, path, last_block..len, true)),
             Harm::AllDead => assert!(world.make_unreadable(broker, path, 0..len, true)),
         }
     }
 
-    /// Lets time pass until the condition holds, starting the broker again where it may end; whether it held.
+    /// Runs until `done` holds or `limit` passes, restarting the broker after permitted exits. Returns whether `done`
+    /// held.
     fn watch(&mut self, limit: Duration, done: impl Fn() -> bool) -> Result<bool, String> {
         let end = self.cluster.world.now() + limit;
         loop {
@@ -428,17 +433,17 @@ impl Life {
                 || self.error == Some(Error::Broken)
                 || failures.iter().any(|failure| failure.contains("flush failed"));
             if !may_end {
-                return Err(format!("the broker ends by itself: {failures:?}"));
+                return Err(format!("the broker exited unexpectedly: {failures:?}"));
             }
             if self.ends > 3 {
-                return Err(format!("the broker ends again and again: {failures:?}"));
+                return Err(format!("the broker exited repeatedly: {failures:?}"));
             }
             self.cluster.world.run_for(Duration::from_millis(1));
             self.cluster.start(self.shards, false);
         }
     }
 
-    /// Everything acknowledged is there; and, if there is room for it, every partition takes more.
+    /// Checks that all acknowledged data is readable and, with `check_writable`, that every partition accepts writes.
     fn check(&self, takes_more: bool) -> Result<(), String> {
         let (known, address) = (self.known.clone(), self.cluster.address);
         let found: Rc<RefCell<Option<Result<(), String>>>> = Rc::default();
@@ -452,11 +457,11 @@ impl Life {
         let cluster = &self.cluster;
         cluster.world.run_until(PATIENCE, || found.borrow().is_some() || !cluster.is_running());
         let outcome = found.borrow_mut().take();
-        outcome.unwrap_or_else(|| Err(format!("not everything is available: {:?}", cluster.take_failures())))
+        outcome.unwrap_or_else(|| Err(format!("some data is unavailable: {:?}", cluster.take_failures())))
     }
 }
 
-/// What one script's lives came to.
+/// Totals over all runs of one script.
 #[derive(Default)]
 struct Tally {
     lives: u64,
@@ -464,7 +469,8 @@ struct Tally {
     ends: u64,
 }
 
-/// Lives each script with an error at every `every`th place, on threads that are `prepared`; what went wrong.
+/// Runs each script with an error at every `every`th operation and returns the failures. Each worker thread calls
+/// `prepare` first.
 fn strike(
     errors: &[Error],
     every: u64,
@@ -474,22 +480,22 @@ fn strike(
     let tallies = Mutex::new(BTreeMap::<&str, Tally>::new());
     let wrong = each(&jobs(errors, every), prepare, |(number, error, nth)| {
         let script = &SCRIPTS[*number];
-        tallies.lock().expect("nobody panics with it").entry(script.name).or_default().lives += 1;
+        tallies.lock().expect("the lock is not poisoned").entry(script.name).or_default().lives += 1;
         let lived = live(Life::begin(script, *number as u64), *nth, *error)
             .map_err(|what| format!("LIFE={} CODE={error:?} NTH={nth}: {what}", script.name))?;
-        let mut tallies = tallies.lock().expect("nobody panics with it");
+        let mut tallies = tallies.lock().expect("the lock is not poisoned");
         let tally = tallies.entry(script.name).or_default();
         tally.struck += u64::from(lived.struck);
         tally.ends += lived.ends;
         Ok(())
     });
-    for (name, Tally { lives, struck, ends }) in tallies.into_inner().expect("nobody panics with it") {
-        println!("{name}: {lives} lives, {struck} struck, {ends} ends of the broker by itself");
+    for (name, Tally { lives, struck, ends }) in tallies.into_inner().expect("the lock is not poisoned") {
+        println!("{name}: {lives} runs, {struck} errors injected, {ends} broker exits");
     }
     wrong
 }
 
-/// Lives all jobs on threads that are `prepared`; what went wrong. A panic is a failure like any other.
+/// Runs the jobs on worker threads that call `prepare` first. Returns the failures, including panics.
 fn each<J: Sync + std::fmt::Debug>(
     jobs: &[J],
     prepare: impl Fn() + Sync,
@@ -503,19 +509,19 @@ fn each<J: Sync + std::fmt::Debug>(
                 prepare();
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let lived = catch_unwind(AssertUnwindSafe(|| live(job)));
-                    if let Err(what) = lived.unwrap_or_else(|_| Err(format!("{job:?}: a panic"))) {
-                        wrong.lock().expect("nobody panics with it").push(what);
+                    if let Err(what) = lived.unwrap_or_else(|_| Err(format!("{job:?}: panicked"))) {
+                        wrong.lock().expect("the lock is not poisoned").push(what);
                     }
                 }
             });
         }
     });
-    let mut wrong = wrong.into_inner().expect("nobody panics with it");
+    let mut wrong = wrong.into_inner().expect("the lock is not poisoned");
     wrong.sort();
     wrong
 }
 
-/// Which script is to be struck, with what and where.
+/// Returns the (script index, error, operation index) combinations to run.
 fn jobs(errors: &[Error], every: u64) -> Vec<(usize, Error, u64)> {
     let (only, code) = (std::env::var("LIFE").ok(), std::env::var("CODE").ok());
     let mut jobs = Vec::new();
@@ -541,19 +547,19 @@ fn jobs(errors: &[Error], every: u64) -> Vec<(usize, Error, u64)> {
     jobs
 }
 
-/// Each kind of file, harmed in each way; what went wrong.
+/// Applies each file fault to each kind of file and returns the failures.
 fn harm_files() -> Vec<String> {
-    // (how its name ends, whether it holds records that nothing else holds)
+    // (file name suffix, whether the file has the only copy of some records)
     let files = [(".log", true), (".index", false), (".txnindex", false), ("-a", false)];
     let mut wrong = Vec::new();
     for (ending, holds_records) in files {
         for harm in [Harm::Lost, Harm::Shortened, Harm::Unreadable, Harm::Dead, Harm::AllDead] {
-            // A disk that no checkpoint can be written to is a broken one.
+            // A disk that cannot store a checkpoint counts as failed.
             if ending == "-a" && matches!(harm, Harm::Dead | Harm::AllDead) {
                 continue;
             }
             let live = || Life::begin(&BAD_FILE, 1).live_with_bad_file(harm, ending, holds_records);
-            let lived = catch_unwind(AssertUnwindSafe(live)).unwrap_or_else(|_| Err("a panic".to_owned()));
+            let lived = catch_unwind(AssertUnwindSafe(live)).unwrap_or_else(|_| Err("panicked".to_owned()));
             wrong.extend(lived.err().map(|what| format!("{ending} {harm:?}: {what}")));
         }
     }
@@ -564,10 +570,10 @@ fn harm_files() -> Vec<String> {
 fn one_bad_file_costs_its_partition_alone() {
     show_log();
     let wrong = harm_files();
-    assert!(wrong.is_empty(), "{} lives:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-/// What a planted bug does to the lives with a bad file.
+/// Runs the bad-file cases with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
 pub(crate) fn found_by_bad_files(bug: engine::planted::Bug) -> Vec<String> {
     engine::planted::plant(Some(bug));
@@ -576,7 +582,7 @@ pub(crate) fn found_by_bad_files(bug: engine::planted::Bug) -> Vec<String> {
     wrong
 }
 
-/// What a planted bug does to the lives, each struck at every `every`th place.
+/// Injects errors at every `every`th operation with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
 pub(crate) fn found(bug: engine::planted::Bug, every: u64) -> Vec<String> {
     let plant = || engine::planted::plant(Some(bug));
@@ -591,10 +597,10 @@ fn every() -> u64 {
 fn an_error_at_any_operation_loses_nothing() {
     show_log();
     let wrong = strike(&Error::ALL, every(), || {}, |life, nth, error| life.live(Some((nth, error))));
-    assert!(wrong.is_empty(), "{} lives:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-/// Its records are drained, and no checkpoint knows of it yet.
+/// A script that leaves a topic whose records are drained to segments but which is in no checkpoint yet.
 const YOUNG: Script = Script {
     journal_bytes: 64 << 20,
     ..script("young", 2, &[Create("t", 2, STILL), Append("t", 0, 16, 40_000), Append("t", 1, 16, 40_000), Wait(1000)])
@@ -602,9 +608,9 @@ const YOUNG: Script = Script {
 
 fn young_life() -> Life {
     let mut life = Life::begin(&YOUNG, 1);
-    life.start_in_peace().expect("a machine without faults");
+    life.start_in_peace().expect("the broker starts without faults");
     for step in YOUNG.steps {
-        life.step(*step).expect("a machine without faults");
+        life.step(*step).expect("the step succeeds without faults");
     }
     life
 }
@@ -613,10 +619,10 @@ fn young_life() -> Life {
 fn a_start_removes_what_the_metadata_log_says_is_deleted_and_nothing_else() {
     let mut life = young_life();
     let young = [life.files("t-0"), life.files("t-1")];
-    assert!(young.iter().all(|files| files.len() == 3), "batches, runs and the topic's id: {young:?}");
-    life.step(Create("gone", 1, STILL)).expect("a machine without faults");
-    let gone = life.known.topics.borrow().iter().find(|topic| topic.name == "gone").expect("it was made").id;
-    life.step(Delete("gone")).expect("a machine without faults");
+    assert!(young.iter().all(|files| files.len() == 3), "each partition has a segment, an index and partition.metadata: {young:?}");
+    life.step(Create("gone", 1, STILL)).expect("the topic is created");
+    let gone = life.known.topics.borrow().iter().find(|topic| topic.name == "gone").expect("the topic exists").id;
+    life.step(Delete("gone")).expect("the topic is deleted");
     life.crash(CrashKind::Kill);
     life.cluster.world.block_on(life.cluster.broker, |io| async move {
         leave(&io, "gone-0", Some(&format!("version: 0\ntopic_id: {gone}")), true).await;
@@ -626,21 +632,21 @@ fn a_start_removes_what_the_metadata_log_says_is_deleted_and_nothing_else() {
     });
     life.crash(CrashKind::Kill);
     let mirror = Path::new(DATA_DIR).join("@metadata/log-b");
-    life.cluster.world.lose_file(life.cluster.broker, &mirror).expect("there are two");
+    life.cluster.world.lose_file(life.cluster.broker, &mirror).expect("the mirror exists");
     life.start_in_peace().expect("one mirror is enough");
     life.crash(CrashKind::Kill);
-    life.start_in_peace().expect("a machine without faults");
+    life.start_in_peace().expect("the broker starts without faults");
     assert!(life.files("gone-0").is_empty() && life.files("empty-0").is_empty(), "nobody's");
-    assert!(!life.files("unsaid-0").is_empty(), "records of which nobody knows whose they are");
-    assert!(!life.files("lost-0").is_empty(), "a topic that the log does not know may be one that it has lost");
-    assert_eq!([life.files("t-0"), life.files("t-1")], young, "what belongs to a known topic stays");
-    life.check(true).expect("all is there");
+    assert!(!life.files("unsaid-0").is_empty(), "records without a topic id are kept");
+    assert!(!life.files("lost-0").is_empty(), "an unknown topic is kept because the metadata log may have lost it");
+    assert_eq!([life.files("t-0"), life.files("t-1")], young, "files of a known topic are kept");
+    life.check(true).expect("no acknowledged data is lost");
     life.crash(CrashKind::Kill);
     for mirror in ["@metadata/log-a", "@metadata/log-b"] {
-        life.cluster.world.lose_file(life.cluster.broker, &Path::new(DATA_DIR).join(mirror)).expect("both are there");
+        life.cluster.world.lose_file(life.cluster.broker, &Path::new(DATA_DIR).join(mirror)).expect("both mirrors exist");
     }
-    life.start_in_peace().expect_err("a new cluster would throw all records away");
-    assert_eq!([life.files("t-0"), life.files("t-1")], young, "all is as it was");
+    life.start_in_peace().expect_err("startup must fail: a new cluster would discard all records");
+    assert_eq!([life.files("t-0"), life.files("t-1")], young, "the failed start leaves the files unchanged");
 }
 
 #[test]
@@ -649,59 +655,59 @@ fn an_older_copy_of_the_metadata_log_gives_no_topic_up() {
     life.crash(CrashKind::Kill);
     let (world, broker) = (life.cluster.world.clone(), life.cluster.broker);
     let mirrors = ["@metadata/log-a", "@metadata/log-b"].map(|mirror| Path::new(DATA_DIR).join(mirror));
-    let read = || mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("it is there"));
+    let read = || mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("the mirror exists"));
     let older = read();
-    life.start_in_peace().expect("a machine without faults");
-    life.step(Create("new", 1, STILL)).expect("a machine without faults");
-    life.step(Append("new", 0, 1, 100)).expect("a machine without faults");
+    life.start_in_peace().expect("the broker starts without faults");
+    life.step(Create("new", 1, STILL)).expect("the topic is created");
+    life.step(Append("new", 0, 1, 100)).expect("the append succeeds");
     life.crash(CrashKind::Kill);
     let newest = read();
     let put = |contents: &[Vec<u8>; 2]| {
         mirrors.iter().zip(contents).for_each(|(mirror, content)| world.put_file(broker, mirror, content));
     };
     put(&older);
-    life.start_in_peace().expect_err("the new topic's records would be given up");
+    life.start_in_peace().expect_err("startup must fail: the new topic's records would be deleted");
     put(&newest);
-    life.start_in_peace().expect("all is there");
-    life.check(true).expect("all is there");
+    life.start_in_peace().expect("the broker starts with the current metadata log");
+    life.check(true).expect("no acknowledged data is lost");
 }
 
-/// Seeds 1383 and 1421: damage had hit the only groups that named a partition whose records were in a segment already, and no
-/// start came through any more.
+/// Regression test: startup always failed if corruption hit the only commit groups that listed a partition whose
+/// records were already in a segment.
 #[test]
 fn records_that_a_damaged_journal_does_not_name_keep_nobody_from_starting() {
     let mut life = young_life();
     let (world, broker) = (life.cluster.world.clone(), life.cluster.broker);
     let before = life.files("t-0");
-    assert_eq!(before.len(), 3, "batches, runs and the topic's id");
+    assert_eq!(before.len(), 3, "the partition has a segment, an index and partition.metadata");
     life.crash(CrashKind::Kill);
     for (path, _) in world.files(broker) {
         if path.extension().is_some_and(|extension| extension == "journal") {
-            world.lose_file(broker, &path).expect("it is there");
+            world.lose_file(broker, &path).expect("the file exists");
         }
     }
     for _ in 0..2 {
-        life.start_in_peace().expect("others are served");
-        assert!(!life.attempt(Append("t", 0, 1, 100), QUIET).expect("it lives"), "nobody has accepted the loss");
+        life.start_in_peace().expect("the broker starts in order to serve other partitions");
+        assert!(!life.attempt(Append("t", 0, 1, 100), QUIET).expect("the broker keeps running"), "writes are rejected until the operator accepts the loss");
         life.crash(CrashKind::Kill);
     }
     life.cluster.start(2, true);
-    assert!(life.attempt(Append("t", 0, 1, 100), PATIENCE).expect("it lives"), "the loss is accepted");
-    assert_eq!(life.files("t-0"), before, "what nobody names is left alone");
+    assert!(life.attempt(Append("t", 0, 1, 100), PATIENCE).expect("the broker keeps running"), "writes succeed once the loss is accepted");
+    assert_eq!(life.files("t-0"), before, "the directory that the journal no longer lists is kept");
 }
 
-/// A directory as an earlier process may have left it.
+/// Creates a partition directory such as an earlier process might have left behind.
 async fn leave(io: &Io, name: &str, metadata: Option<&str>, has_records: bool) {
     let dir = Path::new(DATA_DIR).join(name);
-    io.create_dir(&dir).await.expect("a new name");
+    io.create_dir(&dir).await.expect("the directory is created");
     let mut files = vec![("leader-epoch-checkpoint", "0")];
     files.extend(metadata.map(|text| ("partition.metadata", text)));
     files.extend(has_records.then_some(("00000000000000000000.log", "records")));
     for (file, text) in files {
-        let file = io.open(&dir.join(file), OpenMode::Create).await.expect("a new name");
+        let file = io.open(&dir.join(file), OpenMode::Create).await.expect("the file is created");
         let mut block = Buffer::copy_of(text.as_bytes());
         block.pad_to_block();
-        file.write_at(0, block.freeze()).await.expect("a disk that works");
-        file.truncate(text.len() as u64).await.expect("a disk that works");
+        file.write_at(0, block.freeze()).await.expect("the write succeeds");
+        file.truncate(text.len() as u64).await.expect("the truncation succeeds");
     }
 }

@@ -1,11 +1,13 @@
-//! What the simulator damaged by itself, and which records that excuses.
+//! Tracks the corruption that the simulator injected, and decides which lost records it explains.
 //!
-//! A record may be gone only if its stored copies meet the damage: its partition's segments, or the journal group
-//! that was written last of those that hold it (every start writes what no segment holds once more, under a greater
-//! ownership number; what older groups still hold is nobody's). The ledger looks for new damage now and then, and at
-//! each crash at the journals, from which the next start reads. It knows of the journal's format no more than where
-//! a group names what it holds, so that it does not repeat the engine's mistakes. Of a segment it knows that its name is
-//! its first offset: a bad file excuses what lies before the next one's, and no other partition.
+//! A record may be lost only if corruption hit a stored copy: its segment, or the latest journal commit group that
+//! holds it. Every start rewrites undrained records under a higher owner epoch, which makes older commit groups
+//! irrelevant. The ledger polls for new corruption, and at each crash inspects the journals that the next start will
+//! read.
+//!
+//! The ledger parses as little of the journal format as possible, with its own code, so that it does not repeat the
+//! engine's mistakes. A segment's name is its base offset, so a bad file explains only losses in its own partition, up
+//! to the next segment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,87 +21,89 @@ use engine::protocol::Uuid;
 use engine::record::batches;
 
 const BLOCK: usize = 4096;
-/// "CLJG", and the group's header: CRC at 8 over all from 12 on, total length at 12, incarnation at 40, sequence at
-/// 48, the last synced one at 56, length of the payload at 68, number of entries and of the previous group's at 72.
-/// Entries follow the payload.
+/// Magic of a commit group. Byte offsets in the header: CRC at 8 (covering everything from 12), total length at 12,
+/// incarnation at 40, sequence at 48, last synced sequence at 56, payload length at 68, entry counts of this and the
+/// previous group at 72 and 76. The entries follow the payload.
 const GROUP_MAGIC: &[u8] = b"CLJG";
 const GROUP_HEADER: usize = 80;
-/// Kind, topic id at 1, partition at 17, ownership at 21, base offset at 29, end offset at 37.
+/// Size of a commit group entry: kind at byte 0, topic id at 1, partition at 17, owner epoch at 21, base offset at 29,
+/// end offset at 37.
 const ENTRY: usize = 61;
-/// "CLJF", and the file's header: sequence at 24, incarnation at 32, the last group before it at 40.
+/// Magic of a journal file. Byte offsets in the header: sequence at 24, incarnation at 32, last preceding commit group
+/// at 40.
 const FILE_MAGIC: &[u8] = b"CLJF";
 
-/// That a group of this ownership held these offsets.
+/// An offset range that a commit group held under an owner epoch.
 struct Held {
     ownership: u64,
     offsets: Range<i64>,
-    /// The group itself says so; else only the one after it.
+    /// True if read from the intact commit group itself, false if known only from its successor.
     whole: bool,
 }
 
-/// What a crash left in the journals, if anything in them is damaged.
+/// The state of the journals at a crash. Recorded only if they contain corruption.
 #[derive(Default)]
 struct Snapshot {
     held: BTreeMap<Partition, Vec<Held>>,
-    /// Whether damage hit the end of a journal, where nothing says what had been synced.
+    /// Whether corruption hit the end of a journal, where no later commit group proves what was synced.
     ambiguous: bool,
-    /// Whether two neighbouring groups of a journal are damaged: nothing says what the first of them held.
+    /// Whether two adjacent commit groups are corrupt, so that the contents of the first are unknown.
     unproved: bool,
 }
 
-/// Which topic's partition a directory holds, as it says itself: a name may be used again.
+/// The topic id in a directory's `partition.metadata`, if readable. Directory names can be reused.
 type Owner = Option<String>;
 
-/// A segment or an index that is, or was, damaged.
+/// A segment or index file that is or was corrupt.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct BadFile {
     is_index: bool,
     directory: String,
     owner: Owner,
-    /// The first offset that belongs into it.
+    /// Base offset of the segment.
     base_offset: i64,
     /// The first offset of the next segment at that time, if there was one.
     next: Option<i64>,
-    /// Crashes before that.
+    /// Number of crashes before the file was corrupted.
     crashes: u64,
 }
 
-/// All damage so far.
+/// All corruption injected so far.
 #[derive(Default)]
 pub(crate) struct Ledger {
     bad_files: BTreeSet<BadFile>,
-    /// Where segments began and ended when all was over, by directory and owner.
+    /// Base and end offsets of the segments at the end of the test, by directory and topic id.
     segments: BTreeMap<(String, Owner), BTreeMap<i64, i64>>,
-    /// By the number of the crash.
+    /// Journal snapshots by crash number.
     snapshots: BTreeMap<u64, Snapshot>,
     /// Crashes so far.
     crashes: u64,
 }
 
-/// Why a record may be gone.
+/// The injected corruption that explains a lost record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Excuse {
-    /// A segment or index of its partition is damaged.
+    /// The record's segment or one of its indexes is corrupt.
     Segment,
-    /// The group that held it is damaged.
+    /// The commit group that held the record is corrupt.
     Journal,
-    /// One of a journal's last groups is damaged, which cannot be told from a torn one; or two neighbours, so that
-    /// nobody knows what the first of them held.
+    /// One of a journal's last commit groups is corrupt, which looks like a torn write; or two adjacent groups are, so
+    /// the contents of the first are unknown.
     Tail,
 }
 
 impl Ledger {
-    /// Notes new damage; cheap if there is none. What has been written again since then may still be damaged: a segment that
-    /// is opened once more takes the beginning of its last block from the disk.
+    /// Records newly corrupted files; cheap if there are none. Rewritten data still counts as corrupt, because
+    /// reopening a segment reads the start of its last block from disk.
     pub(crate) fn look(&mut self, world: &World, broker: NodeId) {
         world.take_struck(broker).iter().for_each(|path| self.spoilt(world, broker, path));
     }
 
-    /// The file is about to be harmed, or has been.
+    /// Records that a file has been or is about to be corrupted.
     pub(crate) fn spoilt(&mut self, world: &World, broker: NodeId, path: &Path) {
         let Some(base_offset) = base_offset(path) else { return };
         let Some((directory, owner)) = home(world, broker, path) else { return };
-        tracing::debug!(?path, ?owner, "a file is spoilt");
+        tracing::debug!(?path, ?owner, "file corrupted");
         let of_same = |other: &PathBuf| other.parent() == path.parent();
         let files = world.files(broker).into_iter().map(|(other, _)| other).filter(of_same);
         let next = files.filter_map(|other| self::base_offset(&other)).filter(|other| *other > base_offset).min();
@@ -107,10 +111,12 @@ impl Ledger {
         self.bad_files.insert(BadFile { is_index, directory, owner, base_offset, next, crashes: self.crashes });
     }
 
-    /// All is over: which segments there are. A file is none whose name lies within the segment before it: a crash came
-    /// between its creation and the checkpoint that would have named it, and the log went on in the old one (seed 121).
+    /// Records the final segments at the end of the test.
+    ///
+    /// A file whose base offset lies within the previous segment is ignored: the broker crashed before checkpointing
+    /// it, and the log continued in the old segment.
     pub(crate) fn close(&mut self, world: &World, broker: NodeId) {
-        // Only what befell a file asks for them.
+        // Segment ranges are only needed to explain bad files.
         if self.bad_files.is_empty() {
             return;
         }
@@ -118,7 +124,7 @@ impl Ledger {
             let (Some(base_offset), Some(home)) = (base_offset(&path), home(world, broker, &path)) else { continue };
             let of_log = self.segments.entry(home).or_default();
             let is_within = of_log.range(..base_offset).next_back().is_some_and(|(_, end)| base_offset < *end);
-            tracing::debug!(?path, is_within, "a segment at the end");
+            tracing::debug!(?path, is_within, "final segment");
             if !is_within {
                 let content = world.file_content(broker, &path.with_extension("log")).unwrap_or_default();
                 of_log.insert(base_offset, end_offset(&content, base_offset));
@@ -126,7 +132,7 @@ impl Ledger {
         }
     }
 
-    /// Looks at what a crash has left.
+    /// Inspects the journals after crash `number`.
     pub(crate) fn crash(&mut self, world: &World, broker: NodeId, number: u64) {
         self.look(world, broker);
         self.crashes = number + 1;
@@ -142,10 +148,10 @@ impl Ledger {
         let mut snapshot = Snapshot::default();
         let mut sequences: BTreeMap<PathBuf, BTreeSet<(u64, u64)>> = BTreeMap::new();
         for (path, _) in world.files(broker).into_iter().filter(|(path, _)| is_journal(path)) {
-            let bytes = world.file_content(broker, &path).expect("it was just listed");
+            let bytes = world.file_content(broker, &path).expect("a listed file exists");
             let ranges = damage.get(&path).map_or(&[][..], Vec::as_slice);
             let mut groups = whole_groups(&bytes);
-            // Whole, but in another's place: nobody looks for it there.
+            // Ignore misdirected writes: the commit group is intact, but recovery does not look for it there.
             groups.retain(|group| !ranges.iter().any(|range| range.start < group.end && group.start < range.end));
             tracing::debug!(?path, ?ranges, "journal at crash {number}");
             for group in &groups {
@@ -163,12 +169,12 @@ impl Ledger {
             for (partition, held) in groups.iter().flat_map(|group| entries(&bytes, group)) {
                 snapshot.held.entry(partition).or_default().push(held);
             }
-            let journal = path.parent().expect("a journal file lies in its journal").to_owned();
+            let journal = path.parent().expect("a journal file has a parent directory").to_owned();
             let Use { file, incarnation, last_sequence } = use_of(&bytes);
             let present = groups.iter().filter(|group| group.incarnation == incarnation);
             let of_file = present.map(|group| (file, group.sequence)).chain([(file, last_sequence)]);
             sequences.entry(journal).or_default().extend(of_file);
-            // Without its header a file that held nothing else cannot be told from a free one.
+            // Without its header, an otherwise empty file looks like a free one.
             snapshot.unproved |= ranges.iter().any(|range| range.start == 0 && range.end >= 2 * BLOCK as u64);
             snapshot.ambiguous |= ranges.iter().any(|range| is_at_end(&bytes, &groups, range));
         }
@@ -178,8 +184,10 @@ impl Ledger {
         self.snapshots.insert(number, snapshot);
     }
 
-    /// Why the record at this offset, of which a client knew after `since` crashes, may be gone; `None` if nothing
-    /// excuses it. `directory` is the name of its partition's. Where clients were not `told` only a [`Excuse::Tail`] does.
+    /// Returns the corruption that explains the loss of the record at `offset`, if any.
+    ///
+    /// `since` is the crash count when a client first saw the record, and `directory` is the partition's directory
+    /// name. Only [`LossCause::Tail`] explains a loss that was not reported to clients.
     pub(crate) fn excuse(
         &self,
         partition: Partition,
@@ -195,32 +203,32 @@ impl Ledger {
         in_segment.into_iter().chain(in_journal).find(|excuse| told || *excuse == Excuse::Tail)
     }
 
-    /// Whether anything that this partition's records were ever in was damaged.
+    /// Returns whether corruption hit any file that may have held this partition's records.
     pub(crate) fn is_touched(&self, directory: &str) -> bool {
-        // Whose the others are their names say, by an id.
+        // Directories starting with '@' are named by id and may belong to any partition.
         let is_its = |bad: &BadFile| bad.directory == directory || bad.directory.starts_with('@');
         !self.snapshots.is_empty() || self.bad_files.iter().any(is_its)
     }
 
-    /// Whether a journal was damaged at some crash.
+    /// Returns whether a journal was corrupt at any crash.
     pub(crate) fn is_any_journal_damaged(&self) -> bool {
         !self.snapshots.is_empty()
     }
 
-    /// Whether a log may have begun anew after an earlier end: a journal's end was damaged at some crash, or groups of
-    /// which nothing is known and whose loss the operator has accepted.
+    /// Returns whether a log may have resumed from an earlier end offset. That happens if a journal's end was corrupt,
+    /// or the operator accepted the loss of commit groups with unknown contents.
     pub(crate) fn was_ambiguous(&self) -> bool {
         self.snapshots.values().any(|snapshot| snapshot.ambiguous || snapshot.unproved)
     }
 
-    /// Whether the segment into which this offset belongs, or an index of it, is or was damaged, in the partition's usual
-    /// directory or in its other one.
+    /// Returns whether the segment for `offset`, or one of its indexes, was ever corrupt, in the partition's regular or
+    /// alternative directory.
     pub(crate) fn is_segment_damaged(&self, partition: Partition, directory: &str, offset: i64) -> bool {
         self.bad_files_at(partition, directory, offset).next().is_some()
     }
 
-    /// Whether both that segment and an index of it were damaged. A write that the disk put into the wrong file leaves
-    /// batches that are whole; the checksums of the index alone tell whose they are not (seed 1691 of an older engine).
+    /// Returns whether both the segment for `offset` and one of its indexes were corrupt. A misdirected write leaves
+    /// valid batches in the wrong file, which only the index checksums can detect.
     pub(crate) fn may_hold_others_records(&self, partition: Partition, directory: &str, offset: i64) -> bool {
         let mut kinds: Vec<_> = self.bad_files_at(partition, directory, offset).map(|bad| bad.is_index).collect();
         kinds.sort_unstable();
@@ -237,9 +245,10 @@ impl Ledger {
         })
     }
 
-    /// Whether the record, of which a client knew after `since` crashes, may have been in a file when that was damaged. The
-    /// log may have gone on in another since then whose name says less: what had gone past the journal to the end of a bad
-    /// file lies after what had not been drained yet (seed 711).
+    /// Returns whether a record first seen after `since` crashes may have been in a file when that file was corrupted.
+    ///
+    /// The final segment layout is not enough: the log may have continued in a segment with a lower base offset,
+    /// because batches that bypassed the journal can lie beyond records that were not yet drained.
     fn was_in_bad_file(&self, partition: Partition, directory: &str, offset: i64, since: u64) -> bool {
         let held = |bad: &BadFile| bad.base_offset <= offset && bad.next.is_none_or(|next| offset < next);
         self.bad_files_of(partition, directory).any(|bad| held(bad) && since <= bad.crashes)
@@ -273,19 +282,20 @@ impl Snapshot {
     }
 }
 
-/// The first offset that belongs into a file of a partition, if it has any.
+/// Returns the base offset in the name of a segment or index file, or `None` for other files.
 fn base_offset(path: &Path) -> Option<i64> {
     let is_of_segment = matches!(path.extension()?.to_str()?, "log" | "index" | "txnindex");
-    // One that was compacted has its generation behind it.
+    // A compacted segment's name has a generation suffix.
     path.file_stem()?.to_str()?.split('.').next()?.parse().ok().filter(|_| is_of_segment)
 }
 
-/// One past the last offset of a segment's batches, as far as they can be told apart.
+/// Returns the offset after the last parsable batch of a segment.
 fn end_offset(content: &[u8], base_offset: i64) -> i64 {
     batches(content).map_while(Result::ok).fold(base_offset, |end, batch| end.max(batch.last_offset() + 1))
 }
 
-/// The directory of a partition's file, and whose it is; nobody knows if what says so is gone or damaged itself.
+/// Returns the directory name and topic id for a partition's file. The id is `None` if `partition.metadata` is missing
+/// or corrupt.
 fn home(world: &World, broker: NodeId, path: &Path) -> Option<(String, Owner)> {
     let directory = path.parent()?;
     let says = directory.join("partition.metadata");
@@ -302,7 +312,7 @@ fn is_journal(path: &Path) -> bool {
 struct Group {
     start: u64,
     end: u64,
-    /// Where its entries begin, and how many there are; the previous group's follow.
+    /// File position of the group's entries, which are followed by those of the previous group.
     directory: usize,
     entries: usize,
     previous: usize,
@@ -319,7 +329,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// The groups whose checksum is right, of any use of the file.
+/// Returns the commit groups with a valid checksum, including those left from earlier uses of the file.
 fn whole_groups(bytes: &[u8]) -> Vec<Group> {
     let starts = (0..bytes.len()).step_by(BLOCK).filter(|at| bytes[*at..].starts_with(GROUP_MAGIC));
     starts.filter_map(|at| group_at(bytes, at)).collect()
@@ -340,7 +350,7 @@ fn group_at(bytes: &[u8], start: usize) -> Option<Group> {
     })
 }
 
-/// What a whole group says that it holds, and the one before it.
+/// Returns the ranges that an intact commit group lists for itself and for its predecessor.
 fn entries<'a>(bytes: &'a [u8], group: &Group) -> impl Iterator<Item = (Partition, Held)> + 'a {
     let (from, own, all) = (group.directory, group.entries, group.entries + group.previous);
     (0..all).map(move |index| {
@@ -352,8 +362,9 @@ fn entries<'a>(bytes: &'a [u8], group: &Group) -> impl Iterator<Item = (Partitio
     })
 }
 
-/// Whether no whole group after the damage, of the file's present use, says that what is damaged had been synced: the
-/// last groups are written side by side. (A newer file could still prove it: then what was lost is told.)
+/// Returns true if no later intact commit group of the file's current incarnation proves that the corrupt range was
+/// synced. The last groups are written concurrently. A newer file may still prove it, in which case the loss is
+/// reported.
 fn is_at_end(bytes: &[u8], groups: &[Group], damage: &Range<u64>) -> bool {
     let Use { incarnation, last_sequence, .. } = use_of(bytes);
     let present = || groups.iter().filter(|group| group.incarnation == incarnation);
@@ -363,16 +374,16 @@ fn is_at_end(bytes: &[u8], groups: &[Group], damage: &Range<u64>) -> bool {
     !behind.any(|group| group.synced_up_to > before)
 }
 
-/// What a file is used for at present.
+/// The header fields that identify the current use of a journal file.
 #[derive(Default)]
 struct Use {
     file: u64,
     incarnation: u64,
-    /// The last group before it.
+    /// Sequence of the last commit group before this file.
     last_sequence: u64,
 }
 
-/// As its header says.
+/// Parses the first header copy that has the magic. Returns zeros if there is none.
 fn use_of(bytes: &[u8]) -> Use {
     let copies = [bytes.get(..BLOCK), bytes.get(BLOCK..2 * BLOCK)];
     let header = copies.into_iter().flatten().find(|block| block.starts_with(FILE_MAGIC));

@@ -1,4 +1,5 @@
-//! The lives of a seed's broker: several that end badly, then peace. Whatever its clients do ([`Workload`]).
+//! Drives a single broker through one seed under any [`Workload`]: several runs with faults that each end in a crash,
+//! then a fault-free phase with the final checks.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -11,28 +12,28 @@ use crate::cluster::Cluster;
 use crate::ledger::Ledger;
 use crate::log_time_of;
 
-/// The longest life, in virtual time.
+/// Maximum duration of one broker run, in virtual time.
 const LONGEST_LIFE: Duration = Duration::from_secs(15);
-/// How often the ledger looks for new damage.
+/// How often the ledger polls for new corruption.
 const GLANCE: Duration = Duration::from_millis(10);
-/// A journal that has not filled by then is one of the large ones.
+/// How long to wait for a checkpoint. Only large journals take longer to fill.
 const CHECKPOINT: Duration = Duration::from_millis(300);
-/// What a broker may need to start, or clients to get on, once all faults are over.
+/// Time allowed for the broker to start, or for clients to make progress, after faults have stopped.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(120);
 
-/// After that long without clients a broker is at rest.
+/// Time without clients after which a broker must be idle.
 pub(crate) const QUIET: Duration = Duration::from_secs(5);
-/// A start on a full disk, with nothing else wrong, listens after no longer.
+/// Maximum startup time on a full disk without other faults.
 const START: Duration = Duration::from_secs(2);
-/// What a dead process had in flight, held up for up to ten seconds, keeps files locked.
+/// Wait for a dead process's in-flight I/O, which keeps files locked and can be delayed by up to 10 s.
 const IN_FLIGHT: Duration = Duration::from_secs(11);
-/// The stream of chance that decides what is asked of a broker in the midst of its lives.
+/// The random stream that selects the checks made during the fault phase.
 const QUESTIONS: u64 = 106;
 const BLOCK: u64 = 4096;
-/// A segment that is lost or cut is no larger: most are as large as all that a partition has.
+/// Maximum size of a segment that may be removed or truncated. Most segments hold a partition's entire data.
 const SMALL_SEGMENT: u64 = 32 << 10;
 
-/// What a file is for.
+/// The kinds of file that can be corrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sort {
     Segment,
@@ -54,26 +55,27 @@ impl Sort {
     }
 }
 
-/// How a life ends.
+/// The condition on which the broker is crashed.
 #[derive(Debug, Clone, Copy)]
 enum End {
-    /// After so many steps of the world: most likely in the midst of the start.
+    /// After this many simulator steps, most likely during startup.
     Steps(u64),
-    /// Once so many more records are acknowledged, and a moment later.
+    /// After this many more acknowledgements, plus a delay.
     Acknowledged(u64, Duration),
-    /// Once so many more are, and then a checkpoint has grown: what it says too much of is still in flight.
+    /// After this many more acknowledgements, the next checkpoint write and a delay. Catches checkpoints that cover
+    /// writes still in flight.
     Checkpoint(u64, Duration),
 }
 
-/// The clients of a seed, as its lives see them.
+/// The clients of one seed, as seen by the code that crashes and restarts the broker.
 pub(crate) trait Workload {
-    /// Each seed acknowledges at least so much.
+    /// Minimum number of acknowledgements per seed.
     const LEAST_ACKNOWLEDGED: u64;
 
-    /// How much has been acknowledged.
+    /// Returns the number of acknowledgements so far.
     fn acknowledged(&self) -> u64;
 
-    /// There have been so many crashes.
+    /// Updates the total number of crashes.
     fn crashed(&self, crashes: u64);
 
     /// Whether wall clocks may jump.
@@ -81,26 +83,26 @@ pub(crate) trait Workload {
         true
     }
 
-    /// Asks all clients to end what they have begun.
+    /// Asks all clients to finish their current work and stop.
     fn stop(&self);
 
-    /// Whether they have.
+    /// Returns whether all clients have stopped.
     fn have_stopped(&self) -> bool;
 
-    /// With all faults over, something does not get on; or the broker has taken what it may not.
+    /// Reports a violation: no progress without faults, or the broker exceeded a resource limit.
     fn stuck(&self, what: &str);
 
-    /// Journal and memory in bytes for each shard: of every life anew.
+    /// Picks the per-shard (journal, memory) sizes in bytes for a broker run.
     fn draw_sizes(chance: &mut Chance) -> (u64, u64);
 
-    /// Asks whether every partition takes records, and says which does not, but for those in excused directories.
+    /// Checks that every partition accepts records, except those whose directory is excused.
     fn probe(self: Rc<Self>, _cluster: &Cluster, _is_excused: &dyn Fn(&str) -> bool) {}
 
-    /// Reads everything, and says what is missing.
+    /// Reads all data and reports anything missing.
     fn sweep(self: Rc<Self>, cluster: &Cluster);
 }
 
-/// A seed under way.
+/// The state of a seed in progress.
 pub(crate) struct Run<W> {
     pub(crate) cluster: Cluster,
     pub(crate) clients: Rc<W>,
@@ -108,20 +110,20 @@ pub(crate) struct Run<W> {
     pub(crate) ledger: Ledger,
     pub(crate) crashes: u64,
     pub(crate) starts: u64,
-    /// Decides what becomes of files, if anything does.
+    /// Random stream for file corruption; `None` disables it.
     pub(crate) harm: Option<Chance>,
     questions: Chance,
 }
 
 impl<W: Workload> Run<W> {
-    /// One that has not begun.
+    /// Creates the state for a seed without starting the broker.
     pub(crate) fn new(cluster: Cluster, clients: Rc<W>, chance: Chance) -> Run<W> {
         log_time_of(&cluster.world);
         let questions = Chance::new(cluster.world.seed(), QUESTIONS);
         Run { cluster, clients, chance, ledger: Ledger::default(), crashes: 0, starts: 0, harm: None, questions }
     }
 
-    /// Lives that end badly, some of them before they have begun.
+    /// Starts and crashes the broker several times, sometimes during startup.
     pub(crate) fn hard_times(&mut self) {
         let lives = self.chance.between(4, 9);
         let quota = 3 * W::LEAST_ACKNOWLEDGED / lives;
@@ -137,12 +139,12 @@ impl<W: Workload> Run<W> {
         }
     }
 
-    /// One life, with cores of its own.
+    /// Starts the broker with a random shard count and crashes it when `end` triggers.
     fn life(&mut self, end: End) {
         let shards = self.chance.between(1, 4) as usize;
         let accept_loss = self.chance.one_in(4);
         let (journal, memory) = self.sizes();
-        tracing::info!(now = ?self.cluster.world.now(), shards, journal, memory, accept_loss, ?end, "--- a life");
+        tracing::info!(now = ?self.cluster.world.now(), shards, journal, memory, accept_loss, ?end, "--- broker start");
         self.cluster.start(shards, accept_loss);
         self.starts += 1;
         match end {
@@ -176,7 +178,7 @@ impl<W: Workload> Run<W> {
         }
     }
 
-    /// While it serves on and no faults come, every partition takes a record that no damage has touched.
+    /// Pauses faults and checks that every partition unaffected by corruption accepts a record.
     fn ask_for_all_partitions(&mut self) {
         if !self.cluster.is_ready() || !self.cluster.is_running() {
             return;
@@ -189,26 +191,26 @@ impl<W: Workload> Run<W> {
         self.cluster.world.set_faults(faults);
     }
 
-    /// The machine is as before, but that its disk is full: the next start listens soon, and serves until it is killed.
+    /// Restarts with the same configuration on a full disk. The broker must listen promptly and run until it is killed.
     fn start_on_full_disk(&mut self) {
         let faults = self.pause_faults();
         self.cluster.world.run_for(IN_FLIGHT);
         self.cluster.world.fill_disk(self.cluster.broker, 0);
         self.starts += 1;
-        tracing::info!(now = ?self.cluster.world.now(), "--- a life on a full disk");
+        tracing::info!(now = ?self.cluster.world.now(), "--- broker start on a full disk");
         self.cluster.start_again(self.cluster.shards(), true);
         let listens = self.run_until(START, |run| run.cluster.is_ready() || !run.cluster.is_running());
         let ended = self.run_until(START, |run| !run.cluster.is_running());
         if !listens || ended {
             let why = self.cluster.take_failures();
-            self.clients.stuck(&format!("a start on a full disk does not serve: {why:?}"));
+            self.clients.stuck(&format!("the broker failed to start on a full disk: {why:?}"));
         }
         self.crash();
         self.cluster.world.set_disk_capacity(self.cluster.broker, 1 << 40);
         self.cluster.world.set_faults(faults);
     }
 
-    /// No faults from now on; gives those that there were.
+    /// Disables all faults and returns the previous fault settings.
     fn pause_faults(&self) -> Faults {
         let world = &self.cluster.world;
         let faults = world.faults();
@@ -217,7 +219,7 @@ impl<W: Workload> Run<W> {
         faults
     }
 
-    /// Those of the next life; half of them are as the one before.
+    /// Returns the (journal, memory) sizes for the next run, changing them half of the time.
     fn sizes(&mut self) -> (u64, u64) {
         if self.chance.one_in(2) {
             let (journal, memory) = W::draw_sizes(&mut self.chance);
@@ -226,7 +228,7 @@ impl<W: Workload> Run<W> {
         self.cluster.sizes()
     }
 
-    /// Runs until the condition holds, with an eye on what is damaged meanwhile; whether it held.
+    /// Runs until `done` holds or `limit` passes, polling for new corruption. Returns whether `done` held.
     fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Run<W>) -> bool) -> bool {
         let end = self.cluster.world.now() + limit;
         loop {
@@ -239,7 +241,7 @@ impl<W: Workload> Run<W> {
         }
     }
 
-    /// What the fault classes do not do by themselves.
+    /// Injects faults beyond the simulator's own classes: full disks, pauses, clock jumps and bad files.
     fn trouble(&mut self) {
         let (world, broker) = (&self.cluster.world, self.cluster.broker);
         world.set_disk_capacity(broker, 1 << 40);
@@ -257,15 +259,15 @@ impl<W: Workload> Run<W> {
         self.harm_a_file(false);
     }
 
-    /// What a worn disk does, and between two lives the repair of its file system: sectors that cannot be read, a file cut
-    /// or lost. Journals and mirrors lose no more than one block: a disk that does not take them is a broken one.
+    /// Simulates a worn disk (unreadable sectors) or, while the broker is stopped, a file system repair (a truncated or
+    /// lost file). Journal and mirror blocks are never permanently unreadable, because that counts as a failed disk.
     fn harm_a_file(&mut self, is_between_lives: bool) {
         let Some(chance) = self.harm.as_mut() else { return };
         let (world, broker) = (&self.cluster.world, self.cluster.broker);
         let Some(may_be_damaged) = world.faults().damage_filter.filter(|_| chance.one_in(2)) else { return };
         let mut files = world.files(broker);
         files.retain(|(path, len)| *len > 0 && may_be_damaged(path));
-        // There are far more of some sorts than of others.
+        // Pick the kind first, because some kinds have far more files than others.
         let sort = *chance.pick(&[Sort::Segment, Sort::Index, Sort::Journal, Sort::Mirror]);
         files.retain(|(path, _)| Sort::of(path) == Some(sort));
         if files.is_empty() {
@@ -276,23 +278,23 @@ impl<W: Workload> Run<W> {
         let may_go = is_between_lives && sort != Sort::Journal && (sort != Sort::Segment || len <= SMALL_SEGMENT);
         self.ledger.spoilt(world, broker, &path);
         match chance.below(4) {
-            0 if may_go => world.lose_file(broker, &path).expect("it is there"),
-            1 if may_go => world.shorten_file(broker, &path, block).expect("it is there"),
+            0 if may_go => world.lose_file(broker, &path).expect("the file exists"),
+            1 if may_go => world.shorten_file(broker, &path, block).expect("the file exists"),
             kind => {
                 let for_good = kind == 3 && matches!(sort, Sort::Segment | Sort::Index);
-                assert!(world.make_unreadable(broker, &path, block..block + BLOCK, for_good), "it is there");
+                assert!(world.make_unreadable(broker, &path, block..block + BLOCK, for_good), "the file exists");
             }
         }
-        tracing::info!(?path, len, block, is_between_lives, "--- a bad file");
+        tracing::info!(?path, len, block, is_between_lives, "--- file corrupted");
     }
 
-    /// Ends the life, if it has not ended itself, and leaves the machine alone for a while.
+    /// Crashes the broker, unless it has already exited, and leaves it down for a random time.
     fn crash(&mut self) {
         self.crashes += 1;
         self.count_files();
         let kind = if self.chance.one_in(2) { CrashKind::PowerLoss } else { CrashKind::Kill };
         let failures = self.cluster.take_failures();
-        tracing::info!(now = ?self.cluster.world.now(), ?kind, ready = self.cluster.is_ready(), ?failures, "--- a crash");
+        tracing::info!(now = ?self.cluster.world.now(), ?kind, ready = self.cluster.is_ready(), ?failures, "--- crash");
         self.cluster.world.crash(self.cluster.broker, kind);
         let pause = Duration::from_micros(self.chance.log_below(22));
         self.cluster.world.run_for(pause);
@@ -301,8 +303,8 @@ impl<W: Workload> Run<W> {
         self.clients.crashed(self.crashes);
     }
 
-    /// No more faults: the broker starts, clients get on until they have what a seed must have, everything is
-    /// read, stopped cleanly, started once more and read again.
+    /// Runs the fault-free phase: starts the broker, lets the clients reach the minimum number of acknowledgements,
+    /// reads all data, restarts cleanly and reads it again.
     pub(crate) fn peace(&mut self) {
         self.pause_faults();
         self.cluster.world.set_disk_capacity(self.cluster.broker, 1 << 40);
@@ -312,11 +314,11 @@ impl<W: Workload> Run<W> {
             return;
         }
         if !self.run_until(RECOVERY, |run| run.clients.acknowledged() >= W::LEAST_ACKNOWLEDGED) {
-            self.clients.stuck("producers get nothing acknowledged");
+            self.clients.stuck("producers receive too few acknowledgements");
         }
         self.clients.stop();
         if !self.run_until(RECOVERY, |run| run.clients.have_stopped()) {
-            self.clients.stuck("clients wait for answers");
+            self.clients.stuck("clients are still waiting for responses");
         }
         self.clients.clone().probe(&self.cluster, &|_| false);
         self.clients.clone().sweep(&self.cluster);
@@ -353,7 +355,7 @@ impl<W: Workload> Run<W> {
         let cluster = &self.cluster;
         if !cluster.is_ready() || !cluster.is_running() {
             let why = cluster.take_failures();
-            self.clients.stuck(&format!("the broker does not start: {why:?}"));
+            self.clients.stuck(&format!("the broker failed to start: {why:?}"));
             return false;
         }
         true

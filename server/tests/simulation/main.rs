@@ -1,24 +1,26 @@
-//! The whole broker in simulation, under load and faults, judged by what its clients were told.
+//! Deterministic simulation of the whole broker under load and faults, checked against the responses that its clients
+//! received.
 //!
-//! One seed is one history: a broker of one to four shards, idempotent and plain producers, consumers and an
-//! admin, all over Kafka's protocol; crashes and power losses, also while it starts, failing, slow and full disks,
-//! lost connections, jumping clocks, other cores in each life. Every odd seed also damages the disk at rest.
+//! A seed determines one history. The first workload runs a broker of one to four shards with idempotent and plain
+//! producers, consumers and an admin client, all over the Kafka protocol. The faults are crashes and power losses (also
+//! during startup), failing, slow and full disks, lost connections, clock jumps and a different core count at each
+//! start. Odd seeds also corrupt data at rest.
 //!
-//! A second workload has groups and transactions for the same broker with the same faults, and nothing damaged at
-//! rest: producers that append to several lists in a transaction, vanish, and are fenced by who takes their place;
-//! requests that come twice, late or out of order; readers of committed and of all records; members of a classic and
-//! of a KIP-848 group that vanish and come back as if nothing had been; observers of committed offsets; an operator
-//! whose markers are too late. It is judged by `checker::Transactions` (I6) and `checker::Groups` (I8).
+//! The second workload covers groups and transactions, with the same faults except corruption at rest. Transactional
+//! producers write to several partitions, vanish and are fenced by their successors. Requests arrive twice, late or out
+//! of order. Readers use both isolation levels, members of a classic and a KIP-848 group vanish and return, observers
+//! fetch committed offsets, and an operator sends stale markers. `checker::Transactions` (I6) and `checker::Groups`
+//! (I8) check the history.
 //!
-//! Two more do not draw their faults. Scripted lives (`injection.rs`) meet each error at each disk operation in turn.
-//! Uneven ones (`uneven.rs`) have idle beside hot partitions, bursts, hours of silence and clients that are a nuisance,
-//! and ask that others are answered soon.
+//! Two suites do not use random faults. `injection` fails each disk operation of a script in turn. `uneven` mixes idle
+//! and hot partitions, bursts, hours of inactivity and abusive clients, and requires prompt responses for other
+//! clients.
 //!
-//! Clusters have workloads of their own (`replicated.rs`), and so have SASL and ACLs (`secured.rs`, `guarded.rs`).
+//! `replicated` has the cluster workloads; `secured` and `guarded` cover SASL and ACLs.
 //!
-//! `cargo test -p corelog --test simulation` runs 200 seeds of the first and 100 of the second; `SEEDS=5000` more of
-//! them, from `SEED` on (0), on `THREADS` (2). `SEED=123 cargo test -p corelog --test simulation NAME` replays one of
-//! the workload with the test of that name, `CORELOG_LOG=info` with what its broker says.
+//! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
+//! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
+//! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
 mod alone;
 mod caller;
@@ -74,28 +76,28 @@ const COORDINATORS: Kind = Kind {
     damages: false,
 };
 
-/// A cluster of three.
+/// A cluster of three brokers.
 const THREE: Kind = Kind {
     test: "three_brokers_keep_what_they_acknowledge",
     live: replicated::live_of_three,
     least_acknowledged: replicated::LEAST_ACKNOWLEDGED,
     damages: false,
 };
-/// One of five.
+/// A cluster of five brokers.
 const FIVE: Kind = Kind { test: "five_brokers_keep_what_they_acknowledge", live: replicated::live_of_five, ..THREE };
-/// Flipped bits on one of three.
+/// Bit flips on one of three replicas.
 const REPAIRS: Kind = Kind { test: "damage_on_one_replica_is_repaired", live: replicated::live_of_damage, ..THREE };
-/// A compacted log whose replicas come and go.
+/// A compacted partition whose replicas are reassigned and crash.
 const COMPACTED: Kind = Kind {
     test: "replicas_of_a_compacted_log_are_alike",
     live: replicated::compacted::live,
     least_acknowledged: 100,
     damages: false,
 };
-/// One voter of three that goes on alone.
+/// Disaster recovery in which one of three voters is forced to continue standalone.
 const RESCUED: Kind =
     Kind { test: "a_voter_that_goes_on_alone_gets_the_others_back", live: replicated::rescue::live, ..COMPACTED };
-/// Transactions and offsets on three.
+/// Transactions and offset commits on three brokers.
 const MOVING_COORDINATORS: Kind = Kind {
     test: "three_brokers_keep_transactions_and_offsets",
     live: replicated::live_of_coordinators,
@@ -108,11 +110,11 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 thread_local! {
-    /// The world that lives on this thread.
+    /// The simulation running on this thread.
     static WORLD: RefCell<Weak<World>> = const { RefCell::new(Weak::new()) };
 }
 
-/// The time in that world, in seconds.
+/// Formats log timestamps as seconds of virtual time.
 struct VirtualTime;
 
 impl FormatTime for VirtualTime {
@@ -124,7 +126,7 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// `CORELOG_LOG=debug` shows what a seed's broker says, and when.
+/// Enables broker logging if `CORELOG_LOG` is set, for example to `debug`.
 fn show_log() {
     if let Ok(filter) = std::env::var("CORELOG_LOG") {
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime).with_target(false);
@@ -132,12 +134,12 @@ fn show_log() {
     }
 }
 
-/// From now on what is logged on this thread happens in that world.
+/// Makes log lines on this thread use the virtual time of `world`.
 fn log_time_of(world: &Rc<World>) {
     WORLD.set(Rc::downgrade(world));
 }
 
-/// Lives so many seeds, or those that the environment names.
+/// Runs `seeds` seeds, or those selected by `SEED` and `SEEDS`, and panics if any fails.
 fn keeps_its_promises(kind: Kind, seeds: u64) {
     show_log();
     let first = setting("SEED");

@@ -1,8 +1,7 @@
-//! Members of groups: what those of both protocols have in common, which is to read what is theirs and to commit how
-//! far they are.
+//! Behaviour shared by members of both group protocols: consuming assigned partitions and committing positions.
 //!
-//! A member begins where the group is when it was given a partition, commits only growing positions, and after a
-//! commit or a heartbeat whose answer is lost it is gone: what it sent may still arrive, but nothing behind it.
+//! A member starts a newly assigned partition at the group's committed offset and commits only increasing positions. It
+//! stops after losing the response to a commit or heartbeat, so that request may still arrive but no later one follows.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,12 +21,12 @@ pub(crate) const CLASSIC: &str = "classic";
 /// The group of KIP-848.
 pub(crate) const CONSUMER: &str = "consumer";
 
-/// Why a member is no longer one.
+/// The reason a membership ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gone {
-    /// The coordinator says so, or it left.
+    /// The member left, or the coordinator removed it.
     Out,
-    /// Nobody knows what the coordinator holds it for.
+    /// A response was lost, so the member's state at the coordinator is unknown.
     Lost,
 }
 
@@ -37,13 +36,13 @@ impl From<Lost> for Gone {
     }
 }
 
-/// What a member of either protocol reads and commits with.
+/// A group member of either protocol.
 pub(crate) struct Member {
     pub(crate) line: Line,
     pub(crate) chance: Chance,
     pub(crate) topic: Topic,
     pub(crate) committer: Committer,
-    /// Its partitions with its position in each, and how far each may be read.
+    /// (position, readable end offset) for each assigned partition.
     pub(crate) positions: BTreeMap<i32, (i64, i64)>,
 }
 
@@ -53,7 +52,7 @@ impl Member {
         Member { line: Line::of_group(shared, io, group), chance, topic, committer, positions: BTreeMap::new() }
     }
 
-    /// Begins with partitions that are new to it, where the group is.
+    /// Starts newly assigned partitions at the group's committed offsets.
     pub(crate) async fn begin(&mut self, partitions: &[i32]) -> Result<(), Gone> {
         if partitions.is_empty() {
             return Ok(());
@@ -71,7 +70,7 @@ impl Member {
         Err(Gone::Lost)
     }
 
-    /// Goes on in one of its partitions and commits how far it is. `newest`: see `checker::Groups::accepted`.
+    /// Advances in one assigned partition and commits the position. For `newest`, see `checker::Groups::accepted`.
     pub(crate) async fn consume(&mut self, newest: i32) -> Result<ErrorCode, Gone> {
         let mine: Vec<i32> = self.positions.keys().copied().collect();
         if mine.is_empty() {
@@ -82,7 +81,7 @@ impl Member {
         if position >= end {
             let how = draw_how(&mut self.chance);
             end = match self.line.shared.is_of_cluster() {
-                // There others read.
+                // In cluster workloads, other clients do the fetching.
                 true => i64::MAX,
                 false => fetch(&mut self.line, &self.topic, partition, position, how).await?.end,
             };
@@ -97,19 +96,19 @@ impl Member {
         Ok(if may_pass(told) { ErrorCode::None } else { told })
     }
 
-    /// A commit of a generation that is over, of an offset that is over too.
+    /// Commits an old offset under an old generation.
     pub(crate) async fn commit_late(&mut self, generation: i32, newest: i32) -> Result<(), Gone> {
         let Some((partition, (position, _))) = self.positions.first_key_value().map(|(at, found)| (*at, *found)) else {
             return Ok(());
         };
         let late = Committer { generation, ..self.committer.clone() };
         let offset = position.saturating_sub(self.chance.log_below(4) as i64).max(0);
-        self.line.shared.count("commits too late");
+        self.line.shared.count("stale commits");
         commit(&mut self.line, &self.topic, &late, (partition, offset), newest).await?;
         Ok(())
     }
 
-    /// It is thought to be dead, and commits once more what it had read.
+    /// Spawns a task that sends one more commit, after a delay, in the name of this stopped member.
     pub(crate) fn haunt(&mut self, newest: impl Fn(&Shared) -> i32 + 'static) {
         let (shared, io) = (self.line.shared.clone(), self.line.io.clone());
         let Some((partition, (position, end))) = self.positions.pop_first() else { return };

@@ -1,4 +1,4 @@
-//! Committed offsets: how members commit and ask, and observers who only ask.
+//! Committing and fetching group offsets, and an observer client that only fetches them.
 
 use std::rc::Rc;
 
@@ -19,16 +19,16 @@ use crate::members::{CLASSIC, CONSUMER};
 use crate::shared::{Line, Shared, list, may_pass};
 use crate::transactions::group_of;
 
-/// Who commits.
+/// The member identity sent with an offset commit.
 #[derive(Debug, Clone)]
 pub(crate) struct Committer {
     pub(crate) group: &'static str,
     pub(crate) member: String,
-    /// Its generation, or its epoch.
+    /// The generation (classic protocol) or member epoch (KIP-848).
     pub(crate) generation: i32,
 }
 
-/// Commits one offset; the outer error is a loss, after which it is unknown whether it is committed.
+/// Commits one offset and returns the error code. `Err` means the connection was lost and the outcome is unknown.
 pub(crate) async fn commit(
     line: &mut Line,
     topic: &Topic,
@@ -60,7 +60,7 @@ pub(crate) async fn commit(
     Ok(told)
 }
 
-/// What is committed of each partition, −1 for nothing; `None` if it is not told now.
+/// Fetches and checks the committed offset of each partition (-1 if none). Returns `None` on an error response.
 pub(crate) async fn committed(
     line: &mut Line,
     chance: &mut Chance,
@@ -100,7 +100,7 @@ async fn ask(
     let whole = error(told.error_code);
     if whole != ErrorCode::None {
         if !may_pass(whole) {
-            shared_broken(&line.shared, format!("OffsetFetch of {group} answers {whole:?}"));
+            shared_broken(&line.shared, format!("OffsetFetch for {group} returned {whole:?}"));
         }
         return Ok(None);
     }
@@ -113,7 +113,8 @@ fn shared_broken(shared: &Shared, what: String) {
     shared.groups.borrow_mut().broken(Rule::Stuck, what);
 }
 
-/// What a writer has committed in its transactions; 0 for nothing, `None` if it is not told now.
+/// Fetches and checks the offset that a writer committed transactionally (0 if none). Returns `None` on an error
+/// response.
 pub(crate) async fn committed_by(
     line: &mut Line,
     chance: &mut Chance,
@@ -131,7 +132,7 @@ pub(crate) async fn committed_by(
     Ok(Some(offset))
 }
 
-/// Asks for what is committed until the clients stop.
+/// Fetches committed offsets until the workload stops.
 pub(crate) async fn observe(shared: Rc<Shared>, io: Io) {
     let mut chance = shared.chance(0x600);
     let topic = shared.topic(&io).await;

@@ -1,5 +1,5 @@
-//! An operator who ends transactions by hand, and always too late: the markers are of epochs that have passed, and no
-//! partition may take them.
+//! An operator who ends transactions manually, always too late. The markers carry stale producer epochs, so every
+//! partition must reject them.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use engine::protocol::messages::write_txn_markers::{
 use crate::clients::error;
 use crate::shared::{Line, Shared, list, may_pass};
 
-/// As if a coordinator had sent it that is newer than any.
+/// A coordinator epoch higher than any real one.
 const COORDINATOR_EPOCH: i32 = 1_000;
 
 /// Sends markers until the clients stop.
@@ -42,9 +42,9 @@ pub(crate) async fn operate(shared: Rc<Shared>, io: Io) {
         let Ok(answer) = line.ask(&request, 1).await else { continue };
         let response: WriteTxnMarkersResponse<'_> = answer.message();
         let told = error(response.markers[0].topics[0].partitions[0].error_code);
-        shared.count("markers too late");
+        shared.count("stale markers");
         if told != ErrorCode::InvalidProducerEpoch && !may_pass(told) {
-            let what = format!("a marker of an epoch that has passed is answered {told:?}: {stale:?}");
+            let what = format!("a marker with a stale producer epoch returned {told:?}: {stale:?}");
             let place = list(&topic, stale.partition);
             shared.transactions.borrow_mut().broken(Rule::Fenced, Some(place), what);
         }

@@ -1,8 +1,8 @@
-//! Bugs put in on purpose: would the simulation find them? Each is lived with for many seeds; the table says which
-//! seed is the first to see it and how many do.
+//! Checks that the simulation detects deliberately planted bugs. Each bug runs with many seeds; the output shows the
+//! first seed that detects it and how many do.
 //!
-//! `cargo test -p corelog --features planted --test simulation planted -- --nocapture`; `SEEDS` (200) is the budget,
-//! `BUG` names one alone.
+//! Run `cargo test -p corelog --features planted --test simulation planted --
+//! --nocapture`. `SEEDS` sets the seeds per bug (default 200) and `BUG` selects one bug.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::replicated::{commit_nothing_at_a_coordinator_that_is_cut_off, compact
 use crate::report::{Kind, judge, text_of};
 use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE, setting};
 
-/// They need groups or transactions: for the workload that has them.
+/// Bugs that need the group and transaction workload.
 const OF_COORDINATORS: [Bug; 7] = [
     Bug::AssignBeforeRevoke,
     Bug::FencedGenerationCommits,
@@ -24,7 +24,7 @@ const OF_COORDINATORS: [Bug; 7] = [
     Bug::SnapshotLeavesOutPending,
 ];
 
-/// They need an error in one certain place: for the scripted lives, each struck in so many of its places.
+/// Bugs that need an error at one specific disk operation, each with the stride at which errors are injected.
 const OF_INJECTION: [(Bug, u64); 4] = [
     (Bug::DirectoryForgottenAfterFullDisk, 3),
     (Bug::EmfileIsDiskFailure, 3),
@@ -32,10 +32,10 @@ const OF_INJECTION: [(Bug, u64); 4] = [
     (Bug::LargeBatchNotAdopted, 13),
 ];
 
-/// They need a crash while the disk is full.
+/// Bugs that need a crash while the disk is full.
 const OF_FULL_DISKS: [Bug; 3] = [Bug::StartKeepsNoReserve, Bug::CutOffStartCounts, Bug::RoomBeforeDecision];
 
-/// They need clients that are a nuisance, or topics that go: for the uneven lives.
+/// Bugs that need the abusive clients or topic deletions of the uneven-load tests.
 const OF_UNEVEN: [Bug; 9] = [
     Bug::WaiterOutlivesFetch,
     Bug::RemovedTopicKeepsTail,
@@ -48,7 +48,7 @@ const OF_UNEVEN: [Bug; 9] = [
     Bug::LargeRecordReloads,
 ];
 
-/// They need a directory that cannot be changed.
+/// Bugs that need a directory that cannot be modified.
 const OF_STUCK: [Bug; 4] = [
     Bug::StuckDirectoryIsDiskFailure,
     Bug::UnwritablePartitionPinsJournal,
@@ -56,10 +56,10 @@ const OF_STUCK: [Bug; 4] = [
     Bug::QueueWaitsForItsHead,
 ];
 
-/// One seed of a thousand sees it: ten times as many are lived.
+/// A bug that about one seed in a thousand detects. It gets ten times as many seeds.
 const RARE: Bug = Bug::IgnorePreviousDirectory;
 
-/// Which of the seeds see the bug, and what the first of them saw.
+/// Returns the seeds that detect the bug, and the failure message of the first.
 fn found_by(kind: Kind, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u64>, String) {
     let next = AtomicU64::new(0);
     let found = Mutex::new(Vec::new());
@@ -69,13 +69,13 @@ fn found_by(kind: Kind, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u6
                 plant(bug);
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds) {
                     if let Err(wrong) = judge(kind, seed) {
-                        found.lock().expect("nobody panics with it").push((seed, wrong[0].clone()));
+                        found.lock().expect("the lock is not poisoned").push((seed, wrong[0].clone()));
                     }
                 }
             });
         }
     });
-    let mut found = found.into_inner().expect("nobody panics with it");
+    let mut found = found.into_inner().expect("the lock is not poisoned");
     found.sort();
     let what = found.first().map_or(String::new(), |(_, what)| what.clone());
     (found.into_iter().map(|(seed, _)| seed).collect(), what)
@@ -112,7 +112,7 @@ fn planted_bugs_are_found() {
                 None if OF_FULL_DISKS.contains(&bug) => crate::injection::full::found(bug),
                 None => crate::injection::found_by_bad_files(bug),
             };
-            println!("{bug:?}: {} struck lives; {:.90}", found.len(), found.first().map_or("-", String::as_str));
+            println!("{bug:?}: {} failing runs; {:.90}", found.len(), found.first().map_or("-", String::as_str));
             if found.is_empty() {
                 missed.push(bug);
             }
@@ -149,14 +149,14 @@ fn planted_bugs_are_found() {
 #[test]
 fn planted_bugs_of_clusters_are_found_by_scenarios() {
     let scenarios: [(Bug, fn(), &str); 9] = [
-        (Bug::DeposedCoordinatorRefuses, commit_nothing_at_a_coordinator_that_is_cut_off, "it ends a producer"),
+        (Bug::DeposedCoordinatorRefuses, commit_nothing_at_a_coordinator_that_is_cut_off, "reported a fatal producer error"),
         (Bug::WaitingKeepAliveCounts, wake_a_coordinator, "right: NotCoordinator"),
         (Bug::BoundsNotCheckpointed, compacted::lead_with_a_copy, "only compaction leaves a gap"),
-        (Bug::HolesNotInherited, compacted::read_a_copy_after_its_crash, "a state that never was"),
+        (Bug::HolesNotInherited, compacted::read_a_copy_after_its_crash, "a state that never existed"),
         (Bug::GoneNotInherited, compacted::lead_with_a_copy, "(Keyed, 0) on broker 3"),
         (Bug::HolesKeptAcrossUnclean, compacted::elect_half_a_copy, "(Risky, 0) on broker 3"),
-        (Bug::CleansBelowHoles, compacted::elect_half_a_copy, "half a copy is not compacted"),
-        (Bug::ServesBelowHoles, compacted::read_a_copy_after_its_crash, "a state that never was"),
+        (Bug::CleansBelowHoles, compacted::elect_half_a_copy, "a partial replica is not compacted"),
+        (Bug::ServesBelowHoles, compacted::read_a_copy_after_its_crash, "a state that never existed"),
         (Bug::TransactionsStayOpen, compacted::miss_a_commit_marker, "a transaction is open"),
     ];
     let is_missed = |(bug, scenario, expected): &(Bug, fn(), &str)| {

@@ -1,4 +1,5 @@
-//! Producers: rounds of pipelined requests; what is not answered is sent again with the same sequence numbers.
+//! Simulated producers. They send rounds of pipelined requests; idempotent ones retry unacknowledged batches with the
+//! same sequence numbers.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,9 +20,9 @@ use crate::chance::Chance;
 use crate::clients::{CHURN, Clients, Topic, error, place};
 use crate::connection::{Connection, Lost};
 
-/// As many as a broker remembers of a producer: more in flight could not be told from new ones.
+/// The number of batches that a broker remembers per producer. With more in flight, retries could not be deduplicated.
 const MOST_UNANSWERED: usize = 5;
-/// A partition of a broker with which nothing is wrong takes a record within this time.
+/// Time within which a partition on a healthy broker must accept a record.
 const AVAILABLE: Duration = Duration::from_secs(20);
 
 struct Batch {
@@ -36,13 +37,13 @@ struct Target {
     partition: i32,
     stream: u64,
     next_sequence: i32,
-    /// Sent or about to be, and not acknowledged, in order.
+    /// Batches not yet acknowledged, in send order.
     unanswered: VecDeque<Batch>,
-    /// Refused for good: the topic is gone.
+    /// Whether the partition rejects writes permanently, normally because its topic was deleted.
     closed: bool,
 }
 
-/// What a request holds: (target, the first value of a batch).
+/// The batches of one request, as (target index, first value).
 type Parts = Vec<(usize, u64)>;
 
 struct Producer {
@@ -52,12 +53,12 @@ struct Producer {
     idempotent: bool,
     acks: i16,
     codec: Codec,
-    /// Id and epoch, of an idempotent producer that has one.
+    /// Producer id and epoch, once an idempotent producer has obtained them.
     id: Option<(i64, i16)>,
     targets: Vec<Target>,
 }
 
-/// Produces until the clients stop and everything that could be is answered.
+/// Produces until the workload stops and no batch is outstanding.
 pub(crate) async fn produce(clients: Rc<Clients>, io: Io, number: u64, idempotent: bool) {
     let mut chance = clients.chance(0x100 + number);
     let acks = if idempotent || chance.one_in(2) { -1 } else { 1 };
@@ -81,7 +82,8 @@ pub(crate) async fn produce(clients: Rc<Clients>, io: Io, number: u64, idempoten
     }
 }
 
-/// One record to a partition, that must be taken now that nothing is wrong any more; why it is not.
+/// Produces one record to a partition that should be available, with retries. Returns the last error code if the
+/// timeout passes.
 pub(crate) async fn append_one(
     clients: &Clients,
     io: &Io,
@@ -127,15 +129,15 @@ impl Producer {
         self.clients.is_stopping() && self.targets.iter().all(|target| target.unanswered.is_empty())
     }
 
-    /// What a plain producer sent before may still arrive after what it sends now: only on one connection its
-    /// order is promised, and it does not repeat itself.
+    /// Gives a non-idempotent producer new streams on a new connection. It does not retry, and its order is only
+    /// guaranteed within one connection.
     fn begin_connection(&mut self) {
         if !self.idempotent {
             self.targets.clear();
         }
     }
 
-    /// One round: some requests in one go, then their answers.
+    /// Sends several pipelined requests, then receives their responses.
     async fn round(&mut self, connection: &mut Connection) -> Result<(), Lost> {
         self.targets.retain(|target| !target.closed);
         if self.targets.is_empty() {
@@ -145,14 +147,14 @@ impl Producer {
             return self.get_id(connection).await;
         }
         let requests = self.plan();
-        // A name may stand for another topic by the time that it is read: only an id names the one that is meant.
+        // The churn topic may be recreated before the broker reads the request, so address it by id.
         let by_id = self.targets.iter().any(|target| target.name == CHURN);
         let version = if by_id { 13 } else { self.chance.between(11, 13) as i16 };
         for parts in &requests {
             let request = self.request(parts, version);
             connection.send(&request, version).await?;
             if self.chance.one_in(200) {
-                return Err(Lost); // the client itself goes away in the midst of it
+                return Err(Lost); // simulates a client that disconnects mid-round
             }
         }
         let mut failed = vec![false; self.targets.len()];
@@ -182,7 +184,7 @@ impl Producer {
         self.id = None;
     }
 
-    /// Goes on elsewhere, if nothing is owed here.
+    /// Drops the target partitions if no batch is outstanding, so that the next round picks new ones.
     fn choose_others(&mut self) {
         if self.targets.iter().all(|target| target.unanswered.is_empty()) {
             self.targets.clear();
@@ -212,7 +214,7 @@ impl Producer {
         }
     }
 
-    /// What goes into this round's requests: first what is owed, in its order, then new batches.
+    /// Plans the requests of a round: unacknowledged batches first, in order, then new ones.
     fn plan(&mut self) -> Vec<Parts> {
         let mut requests = Vec::new();
         let mut next = vec![0; self.targets.len()];
@@ -263,7 +265,7 @@ impl Producer {
         let mut topics: Vec<TopicProduceData<'static>> = Vec::new();
         for (index, first) in parts {
             let target = &self.targets[*index];
-            let batch = target.unanswered.iter().find(|batch| batch.values.start == *first).expect("it was planned");
+            let batch = target.unanswered.iter().find(|batch| batch.values.start == *first).expect("a planned batch is unacknowledged");
             let data = PartitionProduceData {
                 index: target.partition,
                 records: Some(Records::Chunks(vec![batch.bytes.clone()])),
@@ -284,7 +286,7 @@ impl Producer {
             let (name, topic, partition) = (target.name.clone(), target.topic, target.partition);
             let answers = response.responses.iter().filter(|answer| *answer.name == *name || answer.topic_id == topic);
             let mut answers = answers.flat_map(|answer| &answer.partition_responses);
-            let answer = answers.find(|answer| answer.index == partition).expect("each part has its answer");
+            let answer = answers.find(|answer| answer.index == partition).expect("the response covers every partition of the request");
             self.note_part(*index, *first, answer, crashes, failed);
         }
     }
@@ -305,7 +307,7 @@ impl Producer {
         let mut history = self.clients.history.borrow_mut();
         match outcome {
             ErrorCode::None => {
-                let batch = target.unanswered.remove(at).expect("just found");
+                let batch = target.unanswered.remove(at).expect("the index was just found");
                 history.acknowledged(partition, batch.values.clone(), answer.base_offset);
                 self.clients.note_known(batch.values, crashes);
                 drop(history);
@@ -320,7 +322,7 @@ impl Producer {
             ErrorCode::OutOfOrderSequenceNumber | ErrorCode::NotEnoughReplicas if failed[index] => {}
             other => {
                 if !(self.clients.damage && other == ErrorCode::OutOfOrderSequenceNumber) {
-                    let what = format!("value {first} is refused: {other:?}");
+                    let what = format!("value {first} was rejected: {other:?}");
                     history.broken(Rule::Producer, Some(partition), what);
                 }
                 target.closed = true;

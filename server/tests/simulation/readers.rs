@@ -1,4 +1,4 @@
-//! Readers of lists: of committed records as Kafka's consumers are, and of all records.
+//! Consumers for the transaction workload, using `read_committed` or `read_uncommitted`.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use crate::connection::Lost;
 use crate::consumer::unpack_batch;
 use crate::shared::{Line, Shared, list, may_pass};
 
-/// A version from which on Fetch names topics by id.
+/// The first Fetch version that identifies topics by id.
 const BY_ID: i16 = 13;
 
-/// How a Fetch is asked.
+/// Parameters of a Fetch request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct How {
     pub(crate) committed: bool,
@@ -31,13 +31,13 @@ pub(crate) struct How {
     pub(crate) max_bytes: i32,
 }
 
-/// What a Fetch gave.
+/// The result of fetching one partition.
 #[derive(Default)]
 pub(crate) struct Fetched {
     pub(crate) seen: Seen,
-    /// Where to go on.
+    /// The next offset to fetch.
     pub(crate) next: i64,
-    /// The end as far as this reader may read.
+    /// The last stable offset or the high watermark, depending on the isolation level.
     pub(crate) end: i64,
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn draw_how(chance: &mut Chance) -> How {
     }
 }
 
-/// One Fetch of one partition, all that it says being judged. What was refused for now gave nothing.
+/// Fetches one partition and passes the response to the checker. An error code yields an empty result.
 pub(crate) async fn fetch(
     line: &mut Line,
     topic: &Topic,
@@ -104,7 +104,7 @@ pub(crate) async fn fetch(
         ErrorCode::None => Ok(take(&shared, topic, (partition, offset, floor), how.committed, data)),
         other => {
             if !may_pass(other) {
-                let what = format!("Fetch from {offset} answers {other:?}");
+                let what = format!("Fetch from offset {offset} returned {other:?}");
                 shared.transactions.borrow_mut().broken(Rule::Stuck, Some(list(topic, partition)), what);
             }
             Ok(Fetched { next: offset, end: offset, ..Fetched::default() })
@@ -137,13 +137,13 @@ fn take(
     fetched
 }
 
-/// Takes batches apart as Kafka's consumer does: of the producers of `aborted` transactions (first offset and producer,
-/// the greatest first), what stands between the first offset and the marker is hidden.
+/// Decodes batches as Kafka's consumer does, hiding an aborted transaction's records from its first offset to its
+/// marker. `aborted` holds (first offset, producer id) in descending order.
 fn unpack(bytes: &[u8], from: i64, mut aborted: Vec<(i64, i64)>, fetched: &mut Fetched) -> Result<(), (Rule, String)> {
     let mut expected = None;
     let mut skipping = BTreeSet::new();
     for batch in batches(bytes) {
-        let batch = batch.map_err(|error| (Rule::Corrupt, format!("a batch: {error}")))?;
+        let batch = batch.map_err(|error| (Rule::Corrupt, format!("invalid batch: {error}")))?;
         let follows = expected.map_or(batch.base_offset() <= from, |expected| batch.base_offset() == expected);
         if !follows {
             return Err((Rule::Gap, format!("a read from {from} skips to {}", batch.base_offset())));
@@ -154,7 +154,7 @@ fn unpack(bytes: &[u8], from: i64, mut aborted: Vec<(i64, i64)>, fetched: &mut F
         }
         fetched.next = fetched.next.max(batch.last_offset() + 1);
         if batch.attributes().is_control() {
-            let marker = parse_marker(&batch).map_err(|error| (Rule::Corrupt, format!("a marker: {error}")))?;
+            let marker = parse_marker(&batch).map_err(|error| (Rule::Corrupt, format!("invalid marker: {error}")))?;
             if marker.is_some_and(|marker| !marker.committed) {
                 skipping.remove(&batch.producer_id());
             }
@@ -167,7 +167,7 @@ fn unpack(bytes: &[u8], from: i64, mut aborted: Vec<(i64, i64)>, fetched: &mut F
     Ok(())
 }
 
-/// Where all lists end for readers of committed records.
+/// Returns the last stable offset of each partition, or -1 after a transient error.
 pub(crate) async fn list_offsets(line: &mut Line, chance: &mut Chance, topic: &Topic) -> Result<Vec<i64>, Lost> {
     let shared = line.shared.clone();
     let floors: Vec<_> =
@@ -189,7 +189,7 @@ pub(crate) async fn list_offsets(line: &mut Line, chance: &mut Chance, topic: &T
                 ends.push(told.offset);
             }
             other if may_pass(other) => ends.push(-1),
-            other => panic!("ListOffsets answers {other:?}"),
+            other => panic!("ListOffsets returned {other:?}"),
         }
     }
     Ok(ends)

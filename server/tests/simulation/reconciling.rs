@@ -1,7 +1,7 @@
-//! Members of a KIP-848 group: ConsumerGroupHeartbeat, and what a member does about its answer.
+//! Members of a KIP-848 group: they send ConsumerGroupHeartbeat and reconcile their assignment.
 //!
-//! A member owns a partition from the answer that gives it until it sends the heartbeat that says it has it no more,
-//! until it leaves or is told to be out, or until its session may be over for all it knows.
+//! A member owns a partition from the response that assigns it until the member acknowledges its revocation, leaves or
+//! is fenced, or until its session may have expired.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -18,15 +18,16 @@ use crate::clients::error;
 use crate::members::{CONSUMER, Gone, Member};
 use crate::shared::{Shared, list, may_pass};
 
-/// How long a member may be silent: `group.consumer.session.timeout.ms`.
+/// The value of `group.consumer.session.timeout.ms`.
 pub(crate) const SESSION_MS: u64 = 1_500;
-/// How long it may take to give partitions up; longer than a session, so that it is told before it is thrown out.
+/// Rebalance timeout. It exceeds the session timeout, so a member learns of a revocation before it can be removed for
+/// ignoring it.
 const REBALANCE_MS: i32 = 6_000;
-/// The epoch of who joins, and of who leaves.
+/// The member epoch that requests to join.
 const JOINS: i32 = 0;
 const LEAVES: i32 = -1;
 
-/// A member of the group again and again until the clients stop.
+/// Runs one group member after another until the workload stops.
 pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
     let mut chance = shared.chance(0x800 + number);
     let topic = shared.topic(&io).await;
@@ -36,7 +37,7 @@ pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
         member.committer.member = format!("member-{}", shared.number());
         member.committer.generation = JOINS;
         let gone = member.live().await;
-        tracing::debug!(member = member.committer.member, ?gone, "a member is gone");
+        tracing::debug!(member = member.committer.member, ?gone, "consumer group member stopped");
         shared.groups.borrow_mut().leaves(CONSUMER, &member.committer.member);
         if chance.one_in(2) {
             let epoch = member.committer.generation;
@@ -75,13 +76,13 @@ impl Member {
         }
         for _ in 0..self.chance.below(5) {
             match self.consume(epoch).await? {
-                // Its epoch has grown, which the next heartbeat tells it.
+                // The next heartbeat returns the new member epoch.
                 ErrorCode::None | ErrorCode::StaleMemberEpoch => {}
                 _ => return Err(Gone::Out),
             }
         }
         match self.chance.below(100) {
-            0 => Err(Gone::Out), // without a word
+            0 => Err(Gone::Out), // without notifying the coordinator
             1 => {
                 self.line.pause(2 * SESSION_MS).await;
                 Ok(())
@@ -93,7 +94,7 @@ impl Member {
         }
     }
 
-    /// It is to have these and no others: what it must give up it says at once, and then begins with what is new.
+    /// Converges on the assignment `wanted`: starts new partitions, and revokes the others with an immediate heartbeat.
     async fn follow(&mut self, wanted: BTreeSet<i32>) -> Result<(), Gone> {
         let mut wanted = wanted;
         loop {
@@ -103,7 +104,7 @@ impl Member {
             if gives_up.is_empty() {
                 return Ok(());
             }
-            // It finishes what it has begun.
+            // Sometimes finish pending work before revoking.
             if self.chance.one_in(2) {
                 let epoch = self.committer.generation;
                 self.consume(epoch).await?;
@@ -121,7 +122,7 @@ impl Member {
         }
     }
 
-    /// Says that it lives, and what it has; what it is to have, if it is told.
+    /// Sends a heartbeat, optionally with the owned partitions. Returns the new assignment, if the response has one.
     async fn heartbeat(&mut self, epoch: i32, owned: Option<&BTreeSet<i32>>) -> Result<Option<BTreeSet<i32>>, Gone> {
         let shared = self.line.shared.clone();
         let of_topic = |owned: &BTreeSet<i32>| match owned.is_empty() {
@@ -161,7 +162,7 @@ impl Member {
                 }
                 other if may_pass(other) => self.line.pause(20).await,
                 other => {
-                    tracing::debug!(member = self.committer.member, ?other, "a heartbeat is refused");
+                    tracing::debug!(member = self.committer.member, ?other, "heartbeat rejected");
                     return Err(Gone::Out);
                 }
             }

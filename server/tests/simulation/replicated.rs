@@ -1,7 +1,9 @@
-//! One seed of a cluster: three or five brokers under load and faults, then peace, and judgement of every replica.
+//! Cluster workloads: three or five brokers run under load and faults, then the faults stop and every replica is
+//! checked.
 //!
-//! The clients ([`load`], [`atomic`], [`sharing`], [`voters`], and one node's members of groups) find leaders and coordinators as Kafka's do ([`router`]). What they are told goes into
-//! [`known`]. In peace each replica of each partition is made its leader in turn, and has to show all of that.
+//! The clients ([`load`], [`atomic`], [`sharing`], [`voters`] and the group members of the single-node workload) find
+//! leaders and coordinators as Kafka clients do ([`router`]). [`known`] records their responses. At the end each
+//! replica of each partition becomes leader in turn and must serve all recorded data.
 
 mod atomic;
 pub(crate) mod compacted;
@@ -38,27 +40,27 @@ pub(crate) use router::Router;
 #[cfg(feature = "planted")]
 pub(crate) use scenarios::{commit_nothing_at_a_coordinator_that_is_cut_off, wake_a_coordinator};
 
-/// Each seed acknowledges at least so many records; with transactions, of these.
+/// Minimum number of acknowledged records per seed.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;
 pub(crate) const LEAST_IN_TRANSACTIONS: u64 = 150;
-/// And has at least so many faults, besides those of disks and connections.
+/// Minimum number of nemesis faults per seed, in addition to random disk and connection faults.
 const LEAST_FAULTS: u64 = 12;
 
 fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Three brokers, with producers and consumers.
+/// Runs one seed on three brokers with producers and consumers.
 pub(crate) fn live_of_three(seed: u64) -> Outcome {
     live(seed, 3, false)
 }
 
-/// Five, of which three or all are controllers.
+/// Runs one seed on five brokers, of which three or all are controllers.
 pub(crate) fn live_of_five(seed: u64) -> Outcome {
     live(seed, 5, false)
 }
 
-/// Three, with transactions, members of groups of both protocols, and a share group.
+/// Runs one seed on three brokers with transactions, both group protocols and a share group.
 pub(crate) fn live_of_coordinators(seed: u64) -> Outcome {
     live(seed, 3, true)
 }
@@ -121,7 +123,7 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
         ("commits of members", commits),
         ("assignments", assignments),
         ("records accepted in a share group", clients.given.borrow().accepted),
-        ("records that unclean elections took", known.given_up),
+        ("records lost to unclean elections", known.given_up),
     ];
     tally.extend(counts.into_iter().filter(|(_, count)| *count > 0));
     Outcome {
@@ -137,7 +139,8 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
     }
 }
 
-/// Everything is small, so that journals are used again, followers catch up from segments, and the quorum makes snapshots.
+/// Picks small sizes, so that journal files are reused, followers catch up from segments and the quorum takes
+/// snapshots.
 fn layout(chance: &mut Chance) -> Layout {
     let session_ms = crate::reconciling::SESSION_MS.to_string();
     let settings = [

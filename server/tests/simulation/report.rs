@@ -1,4 +1,4 @@
-//! Many seeds on some threads, and what they came to together.
+//! Runs many seeds in parallel and aggregates their results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,25 +13,25 @@ use engine::io::sim::{Coverage, FaultClass};
 use crate::ledger::Excuse;
 use crate::seed::Outcome;
 
-/// A workload.
+/// Describes a seeded workload.
 #[derive(Clone, Copy)]
 pub(crate) struct Kind {
-    /// Its name as a test.
+    /// Name of the test function, used in the replay command.
     pub(crate) test: &'static str,
-    /// How it lives a seed.
+    /// Runs one seed.
     pub(crate) live: fn(u64) -> Outcome,
-    /// What a seed must have had acknowledged.
+    /// Minimum number of acknowledgements for a seed to pass.
     pub(crate) least_acknowledged: u64,
-    /// Whether every odd seed damages the disk at rest.
+    /// Whether odd seeds corrupt data at rest.
     pub(crate) damages: bool,
 }
 
-/// With fewer seeds than this a class of faults may by chance not fire.
+/// Minimum number of seeds at which every fault class is required to have fired.
 const SEEDS_FOR_COVERAGE: u64 = 100;
-/// Violations that are printed for a seed.
+/// Maximum number of violations printed per seed.
 const SHOWN: usize = 6;
 
-/// What many seeds came to.
+/// Aggregated results of many seeds.
 pub(crate) struct Report {
     kind: Kind,
     seeds: u64,
@@ -43,12 +43,12 @@ pub(crate) struct Report {
     coverage: Coverage,
     excused: BTreeMap<Excuse, u64>,
     failed: Vec<(u64, Vec<String>)>,
-    /// The seeds' own time, added up.
+    /// Total virtual time of the passing seeds.
     lived: Duration,
     tally: BTreeMap<&'static str, u64>,
 }
 
-/// Lives one seed; a panic in it is a failure like any other.
+/// Runs one seed and returns its outcome or its violations. A panic counts as a violation.
 pub(crate) fn judge(kind: Kind, seed: u64) -> Result<Outcome, Vec<String>> {
     let outcome = catch_unwind(AssertUnwindSafe(|| (kind.live)(seed)));
     let outcome = outcome.map_err(|panic| vec![format!("panic: {}", text_of(&*panic))])?;
@@ -59,12 +59,12 @@ pub(crate) fn judge(kind: Kind, seed: u64) -> Result<Outcome, Vec<String>> {
     if wrong.is_empty() { Ok(outcome) } else { Err(wrong) }
 }
 
-/// What a panic has said.
+/// Extracts the message from a panic payload.
 pub(crate) fn text_of(panic: &(dyn std::any::Any + Send)) -> &str {
     panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
-/// Lives all of `seeds`.
+/// Runs all `seeds` on `threads` threads.
 pub(crate) fn run_seeds(kind: Kind, seeds: Range<u64>, threads: usize) -> Report {
     let next = AtomicU64::new(seeds.start);
     let report = Mutex::new(Report::new(kind, seeds.end - seeds.start));
@@ -73,12 +73,12 @@ pub(crate) fn run_seeds(kind: Kind, seeds: Range<u64>, threads: usize) -> Report
             scope.spawn(|| {
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds.end) {
                     let outcome = judge(kind, seed);
-                    report.lock().expect("nobody panics with it").add(seed, outcome);
+                    report.lock().expect("the lock is not poisoned").add(seed, outcome);
                 }
             });
         }
     });
-    let mut report = report.into_inner().expect("nobody panics with it");
+    let mut report = report.into_inner().expect("the lock is not poisoned");
     report.failed.sort();
     report
 }
@@ -126,7 +126,7 @@ impl Report {
         }
     }
 
-    /// Whether the workload's seeds meet the class.
+    /// Returns whether this workload is expected to trigger the fault class.
     fn expects(&self, class: FaultClass) -> bool {
         match class {
             _ if self.kind.test == crate::REPAIRS.test => class == FaultClass::BitFlip,
@@ -134,13 +134,14 @@ impl Report {
             FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.damages,
             FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.damages,
             FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.damages,
-            // Of the scripted lives alone.
+            // Only the injection tests use planned faults.
             FaultClass::Planned => false,
             _ => true,
         }
     }
 
-    /// What must not be.
+    /// Returns the reasons to fail the test: failed seeds, fault classes that never fired, and too many losses
+    /// attributed to corruption.
     pub(crate) fn red(&self) -> Vec<String> {
         let failed = self.failed.iter().map(|(seed, wrong)| {
             let test = self.kind.test;
@@ -150,9 +151,9 @@ impl Report {
         let silent = self.coverage.iter().filter(|(class, times)| *times == 0 && all_classes && self.expects(*class));
         let silent = silent.map(|(class, _)| format!("{class:?} never happened"));
         let excused: u64 = self.excused.values().sum();
-        // One lost segment may hold a hundredth of what two hundred seeds have written.
+        // Allow 2%: one lost segment can hold 1% of the records written by 200 seeds.
         let too_many =
-            (excused * 50 > self.acknowledged && all_classes).then(|| format!("{excused} records are excused"));
+            (excused * 50 > self.acknowledged && all_classes).then(|| format!("too many lost records are attributed to injected corruption: {excused}"));
         failed.chain(silent).chain(too_many).collect()
     }
 }
@@ -173,14 +174,14 @@ impl fmt::Display for Report {
         let tally: Vec<_> = self.tally.iter().map(|(what, times)| format!("{times} {what}")).collect();
         writeln!(
             f,
-            "{:.1} hours of their own time{}{}",
+            "{:.1} hours of virtual time{}{}",
             self.lived.as_secs_f64() / 3600.0,
             if tally.is_empty() { "" } else { ": " },
             tally.join(", ")
         )?;
         let excused: u64 = self.excused.values().sum();
         let share = excused as f64 * 100.0 / self.acknowledged.max(1) as f64;
-        writeln!(f, "excused by damage at rest: {excused} records, {share:.3} %: {:?}", self.excused)?;
+        writeln!(f, "lost to injected corruption: {excused} records, {share:.3} %: {:?}", self.excused)?;
         let classes: Vec<_> = self.coverage.iter().map(|(class, times)| format!("{class:?} {times}")).collect();
         write!(f, "faults: {}", classes.join(", "))
     }

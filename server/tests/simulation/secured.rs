@@ -1,8 +1,8 @@
-//! Users over SASL, whose rights change while they write and read, and a broker that crashes meanwhile.
+//! SASL users produce and consume while their ACLs change and the broker crashes.
 //!
-//! The judge has rules of its own: an operation is allowed exactly when the ACLs say so that may have been in force at some moment
-//! between its request and its answer. Beside that a delegation token serves up to its end and no longer, a session too, and nothing
-//! follows a failed re-authentication.
+//! The checker evaluates ACLs independently of the broker. Each decision must match some ACL version that may have been
+//! effective between the request and its response. Delegation tokens and sessions must work until they expire and no
+//! longer, and no request may be served after a failed re-authentication.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -34,7 +34,7 @@ const PATTERNS: [(PatternType, &str); 6] = [
     (PatternType::Prefixed, "a-1"),
     (PatternType::Prefixed, "b"),
 ];
-/// The first has a password of PLAIN, the others one of SCRAM. Each password is the name.
+/// The first user authenticates with PLAIN, the others with SCRAM. Each password equals the user name.
 const USERS: [&str; 3] = ["ann", "bob", "eve"];
 const SESSION: Duration = Duration::from_secs(3);
 const TOKEN_LIFE: Duration = Duration::from_millis(800);
@@ -60,7 +60,7 @@ impl Rule {
     }
 }
 
-/// ACLs, which may have been in force from the request that made them until the answer to the next one.
+/// A set of ACLs. It may be effective from the request that created it until the response to the next change.
 struct Version {
     rules: BTreeSet<Rule>,
     from: Instant,
@@ -74,13 +74,13 @@ impl Version {
     }
 }
 
-/// What all clients of a seed share.
+/// The ACL history and the violations, shared by all clients of a seed.
 struct Judge {
     address: SocketAddr,
     versions: RefCell<Vec<Version>>,
     is_set_up: Cell<bool>,
     violations: RefCell<Vec<String>>,
-    /// Operations of which the rules left no doubt: denied, and allowed.
+    /// Counts of operations with only one correct outcome: denied at index 0, allowed at index 1.
     certain: [Cell<u64>; 2],
 }
 
@@ -101,19 +101,19 @@ impl Judge {
         let is_allowed = code != ErrorCode::TopicAuthorizationFailed.code();
         self.certain[usize::from(is_allowed)].update(|count| count + u64::from(possible.len() == 1));
         self.require(possible.contains(&is_allowed), || {
-            format!("{user} is answered {code} for {operation:?} on {topic} at {answered:?}")
+            format!("{user} got error code {code} for {operation:?} on {topic} at {answered:?}")
         });
     }
 
     async fn connect(&self, io: &Io, name: &str) -> Result<Connection, Lost> {
         let mut connection = Connection::open(io, self.address, 0).await?;
         let is_in = log_in(&mut connection, name, name, false).await?;
-        self.require(is_in, || format!("{name} is not let in"));
+        self.require(is_in, || format!("{name} failed to authenticate"));
         Ok(connection)
     }
 }
 
-/// Whether it is let in.
+/// Runs a SASL exchange and returns whether authentication succeeded.
 async fn log_in(connection: &mut Connection, name: &str, password: &str, is_token: bool) -> Result<bool, Lost> {
     let is_plain = ["admin", USERS[0]].contains(&name);
     let mechanism = if is_plain { "PLAIN" } else { "SCRAM-SHA-256" };
@@ -128,12 +128,12 @@ async fn log_in(connection: &mut Connection, name: &str, password: &str, is_toke
         return Ok(say(format!("\0{name}\0{password}").into()).await?.is_some());
     }
     let login = Login::new(Sha256, name, is_token, "nonce");
-    let challenge = say(login.first()).await?.expect("everyone is challenged");
-    let (last, verifier) = login.last(&challenge, password).expect("a challenge");
+    let challenge = say(login.first()).await?.expect("the server always sends a challenge");
+    let (last, verifier) = login.last(&challenge, password).expect("the challenge is valid");
     Ok(say(last).await?.inspect(|said| assert_eq!(*said, verifier)).is_some())
 }
 
-/// Does it until it has been done; nothing that is lost may still be under way when it is begun again.
+/// Retries `action` until it succeeds. The pause lets a lost request finish before the next attempt.
 async fn insist(io: &Io, mut act: impl AsyncFnMut() -> Result<(), Lost>) {
     while act().await.is_err() {
         io.sleep(Duration::from_millis(200)).await;
@@ -145,7 +145,7 @@ async fn administrate(io: Io, judge: Rc<Judge>, mut chance: Chance) {
     judge.is_set_up.set(true);
     loop {
         io.sleep(Duration::from_millis(chance.between(1, 120))).await;
-        let mut rules = judge.versions.borrow().last().expect("there is a first").rules.clone();
+        let mut rules = judge.versions.borrow().last().expect("the initial ACL version exists").rules.clone();
         let rule = match Vec::from_iter(&rules) {
             all if all.len() > chance.below(12) as usize => **chance.pick(&all),
             _ => Rule {
@@ -158,7 +158,7 @@ async fn administrate(io: Io, judge: Rc<Judge>, mut chance: Chance) {
         let is_new = !rules.remove(&rule) && rules.insert(rule);
         judge.versions.borrow_mut().push(Version { rules, from: io.now(), until: Instant(u64::MAX) });
         insist(&io, async || change(&mut judge.connect(&io, "admin").await?, rule, is_new).await).await;
-        judge.versions.borrow_mut().iter_mut().nth_back(1).expect("there was one before").until = io.now();
+        judge.versions.borrow_mut().iter_mut().nth_back(1).expect("a previous ACL version exists").until = io.now();
     }
 }
 
@@ -194,7 +194,7 @@ async fn change(connection: &mut Connection, rule: Rule, is_new: bool) -> Result
     change_acl(connection, resource, (rule.user, rule.operation, rule.permission), is_new).await
 }
 
-/// Makes that ACL, or deletes it.
+/// Creates the ACL if `is_new`, otherwise deletes it.
 pub(crate) async fn change_acl(
     connection: &mut Connection,
     (kind, pattern, name): (ResourceType, PatternType, &str),
@@ -239,7 +239,7 @@ pub(crate) async fn change_acl(
     (code == 0).then_some(()).ok_or(Lost)
 }
 
-/// Does one thing as that user, and has it judged.
+/// Performs a random operation as `user` and checks the authorization decision.
 async fn act(io: &Io, judge: &Judge, connection: &mut Connection, user: &str, chance: &mut Chance) -> Result<(), Lost> {
     let (topic, asked) = (*chance.pick(&TOPICS), io.now());
     let operation = *chance.pick(&[Operation::Write, Operation::Read, Operation::Describe]);
@@ -269,7 +269,8 @@ async fn act(io: &Io, judge: &Judge, connection: &mut Connection, user: &str, ch
     Ok(())
 }
 
-/// One that `waits` does so to the end, and has to be allowed then too.
+/// Fetches and checks the decision. With `waits`, the fetch waits its full time and must still be authorized at the
+/// end.
 async fn read(
     io: &Io,
     judge: &Judge,
@@ -287,7 +288,7 @@ async fn read(
     Ok(())
 }
 
-/// One connection of a user, which ends in one of the ways that there are.
+/// Runs one connection of a user, ending with a delegation token test, session expiry or a failed re-authentication.
 async fn visit(io: &Io, judge: &Judge, user: &'static str, chance: &mut Chance) -> Result<(), Lost> {
     let mut connection = judge.connect(io, user).await?;
     for _ in 0..chance.below(3) {
@@ -297,20 +298,20 @@ async fn visit(io: &Io, judge: &Judge, user: &'static str, chance: &mut Chance) 
             io.sleep(Duration::from_millis(chance.below(20))).await;
         }
         let is_in = log_in(&mut connection, user, user, false).await?;
-        judge.require(is_in, || format!("{user} is not let in again"));
+        judge.require(is_in, || format!("{user} failed to re-authenticate"));
     }
     let why = match chance.below(3) {
         0 => return use_token(io, judge, connection, user, chance).await,
         1 => {
             io.sleep(SESSION).await;
-            "the end of its session"
+            "session expiry"
         }
         _ => {
             io.sleep(SESSION / 2).await;
-            // With the password of nobody, or as another.
+            // Use a wrong password, or another user's identity.
             let (name, password) = if user == USERS[1] { (USERS[2], USERS[2]) } else { (user, "wrong") };
             let is_in = log_in(&mut connection, name, password, false).await?;
-            judge.require(!is_in, || format!("{user} is let in again as {name} with {password}"));
+            judge.require(!is_in, || format!("{user} was able to re-authenticate as {name} with password {password}"));
             "a failed re-authentication"
         }
     };
@@ -336,7 +337,7 @@ async fn use_token(
         let (may_live, may_have_ended) =
             (began < answered + TOKEN_LIFE, io.now() + Duration::from_millis(1) >= asked + TOKEN_LIFE);
         judge.require(if is_in { may_live } else { may_have_ended }, || {
-            format!("a token of {:?} is let in: {is_in}", began.since(asked))
+            format!("wrong outcome for a token of age {:?}: authenticated={is_in}", began.since(asked))
         });
         if !is_in || !may_live {
             return Ok(());
@@ -355,7 +356,7 @@ async fn live_as(io: Io, judge: Rc<Judge>, user: &'static str, mut chance: Chanc
     }
 }
 
-/// What is wrong in a seed, and its trace.
+/// Runs one seed and returns its violations and trace hash.
 fn live(seed: u64) -> (Vec<String>, u64) {
     let settings = [
         ("listeners", "SASL_PLAINTEXT"),
@@ -394,7 +395,7 @@ fn live(seed: u64) -> (Vec<String>, u64) {
     }
     let certain = judge.certain.each_ref().map(Cell::get);
     judge.require(certain.iter().all(|count| *count >= 10), || {
-        format!("too little was denied and allowed: {certain:?}")
+        format!("too few unambiguous denials or grants: {certain:?}")
     });
     (judge.violations.take(), cluster.world.trace_hash())
 }

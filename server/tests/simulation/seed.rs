@@ -1,4 +1,5 @@
-//! One seed of producers and consumers: several lives of a broker under load and faults, then peace, and judgement.
+//! The produce/consume workload. Each seed crashes and restarts a broker under load and faults, runs it without faults,
+//! and checks the client history.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,46 +21,46 @@ use crate::lives::{Run, Workload};
 use crate::producer::append_one;
 use crate::setting;
 
-/// Each seed acknowledges at least so many records.
+/// Minimum number of acknowledged records per seed.
 pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;
-/// The stream of chance that decides what goes past the journal.
+/// Random stream that picks the journal bypass threshold.
 const PAST_JOURNAL: u64 = 101;
-/// The stream of chance for how long producers keep their ids.
+/// Random stream that picks how long producers keep their ids.
 const IDS: u64 = 103;
-/// The stream of chance that decides how many descriptors there are.
+/// Random stream that picks the file descriptor limit.
 const DESCRIPTORS: u64 = 104;
-/// The stream of chance that decides whether there are batches that no ordinary journal file holds.
+/// Random stream that decides whether batches may exceed a regular journal file.
 const LARGE_BATCHES: u64 = 105;
-/// The stream of chance that decides whether topics are compacted.
+/// Random stream that decides whether topics are compacted.
 const COMPACTION: u64 = 106;
-/// The stream of chance that decides whether topics give up what is old.
+/// Random stream that picks the retention settings.
 const RETENTION: u64 = 107;
-/// The stream of chance that decides how many data directories there are.
+/// Random stream that picks the number of data directories.
 const DATA_DIRS: u64 = 108;
-/// The stream of chance for lacks of descriptors and memory; whether they are drawn if `LACKS` does not say so.
+/// Random stream for descriptor and memory exhaustion.
 const STREAM_OF_LACKS: u64 = 102;
 const LACKS: u64 = 1;
 
-/// The stream of chance for files that are lost, cut or cannot be read, and for what else damage spares.
+/// Random stream for lost, truncated and unreadable files. The next stream decides whether segments are spared.
 const STREAM_OF_HARM: u64 = 103;
 
-/// What one seed came to.
+/// The result of one seed.
 pub(crate) struct Outcome {
     pub(crate) summary: Summary,
     pub(crate) crashes: u64,
     pub(crate) starts: u64,
     pub(crate) coverage: Coverage,
-    /// Acknowledged or read records that damage at rest excuses, by why.
+    /// Number of acknowledged or fetched records whose loss is explained by injected corruption, by cause.
     pub(crate) excused: BTreeMap<Excuse, u64>,
     pub(crate) violations: Vec<Violation>,
     pub(crate) trace: u64,
-    /// How long the seed was, in its own time.
+    /// Virtual duration of the seed.
     pub(crate) lived: Duration,
-    /// What else was counted.
+    /// Additional counters, by name.
     pub(crate) tally: BTreeMap<&'static str, u64>,
 }
 
-/// Lives the seed.
+/// Runs the workload for one seed.
 pub(crate) fn live(seed: u64) -> Outcome {
     let mut chance = Chance::new(seed, 0);
     let damage = seed % 2 == 1;
@@ -68,7 +69,7 @@ pub(crate) fn live(seed: u64) -> Outcome {
     let mut layout = draw_layout(&mut chance);
     layout.past_journal_bytes = *Chance::new(seed, PAST_JOURNAL).pick(&[None, Some(1), Some(1500), Some(6000)]);
     layout.segment_descriptors = *Chance::new(seed, DESCRIPTORS).pick(&[None, None, Some(4), Some(8), Some(16)]);
-    // Where damage is, the ledger looks for records in the files that they were written to.
+    // Seeds with corruption do not move logs: the ledger expects records in the files they were written to.
     layout.data_dirs = if damage { 1 } else { *Chance::new(seed, DATA_DIRS).pick(&[1, 2, 3]) };
     let is_compacted = !damage && Chance::new(seed, COMPACTION).one_in(3);
     let mut retention = Chance::new(seed, RETENTION);
@@ -104,8 +105,8 @@ pub(crate) fn live(seed: u64) -> Outcome {
     judge(run)
 }
 
-/// The simulator's swarm, in some seeds with rarer classes far more often: each of them ends a life, and a seed
-/// has few.
+/// Returns the simulator's swarm faults, with the rare classes amplified in some seeds. Each such fault ends a broker
+/// run, and a seed has few runs.
 pub(crate) fn draw_faults(seed: u64, damage: bool, chance: &mut Chance, ready: Rc<Cell<bool>>) -> Faults {
     let mut faults = Faults::swarm(seed, damage);
     let mirror = *chance.pick(&["-a", "-b"]);
@@ -113,7 +114,7 @@ pub(crate) fn draw_faults(seed: u64, damage: bool, chance: &mut Chance, ready: R
     faults.lost_write *= more_damage;
     faults.misdirected_write *= more_damage;
     draw_lacks(seed, &mut faults);
-    // A block of a segment costs far more records than one of a journal.
+    // A corrupt segment block loses far more records than a corrupt journal block.
     let spares_segments = Chance::new(seed, STREAM_OF_HARM + 1).one_in(2);
     let spared = move |path: &Path| spares_segments && path.extension().is_some_and(|extension| extension == "log");
     let filter = move |path: &Path| may_be_damaged(path, mirror, ready.get()) && !spared(path);
@@ -133,7 +134,7 @@ pub(crate) fn draw_faults(seed: u64, damage: bool, chance: &mut Chance, ready: R
     faults
 }
 
-/// Adds lacks of descriptors and of memory, in some seeds.
+/// Enables descriptor and memory exhaustion faults in some seeds.
 pub(crate) fn draw_lacks(seed: u64, faults: &mut Faults) {
     if setting("LACKS").unwrap_or(LACKS) == 1 {
         let mut lacks = Chance::new(seed, STREAM_OF_LACKS);
@@ -142,9 +143,11 @@ pub(crate) fn draw_lacks(seed: u64, faults: &mut Faults) {
     }
 }
 
-/// What is kept twice is damaged in one of its copies: both together only say that the broker must not start. Journals
-/// are damaged while the broker serves: the ledger looks at them when it has crashed, and would not see what strikes
-/// between that and their reading.
+/// Returns whether the simulator may corrupt `path`.
+///
+/// Only one copy of a mirrored file is corrupted, because losing both merely prevents startup. Journals are corrupted
+/// only while the broker serves: the ledger inspects them at a crash and would miss corruption between the crash and
+/// recovery.
 fn may_be_damaged(path: &Path, mirror: &str, ready: bool) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let mirrored = name.starts_with("log-") || name.starts_with("checkpoint-");
@@ -250,17 +253,17 @@ impl Workload for Clients {
             }
             Ok::<_, Lost>(stuck)
         });
-        // It may end of what struck before.
+        // The broker may still exit because of an earlier fault.
         if probed.is_err() && cluster.is_running() {
-            self.stuck("a connection is lost in peace");
+            self.stuck("a connection was lost while no faults were active");
         }
         for (place, error) in probed.unwrap_or_default() {
-            let what = format!("with no faults it takes nothing: {error:?}");
+            let what = format!("the partition rejects writes while no faults are active: {error:?}");
             self.history.borrow_mut().broken(Rule::Stuck, Some(place), what);
         }
     }
 
-    /// Reads every partition from its start to its end, and says what is missing.
+    /// Reads every partition in full and reports missing records.
     fn sweep(self: Rc<Self>, cluster: &Cluster) {
         let clients = self.clone();
         clients.history.borrow_mut().begin_sweep();
@@ -277,13 +280,12 @@ impl Workload for Clients {
         });
         match topics {
             Some(topics) => self.history.borrow_mut().end_sweep(&topics),
-            None => self.stuck("the last connection is lost"),
+            None => self.stuck("the connection was lost during the final read"),
         }
     }
 }
 
-/// What the seed came to. Where the simulator itself has damaged what was at rest, the ledger says which of the
-/// broken promises that excuses.
+/// Builds the seed's outcome, setting aside the violations that the ledger attributes to injected corruption.
 fn judge(mut run: Run<Clients>) -> Outcome {
     run.ledger.close(&run.cluster.world, run.cluster.broker);
     let history = run.clients.history.take();
@@ -324,7 +326,7 @@ fn excuse(run: &Run<Clients>, violation: &Violation) -> Option<Excuse> {
         run.ledger.excuse(partition, &directory, violation.offset, since, told)
     };
     match (violation.rule, violation.value) {
-        // A loss is told, unless it cannot be told from what was never durable.
+        // A loss must be reported, unless it is indistinguishable from a write that never became durable.
         (Rule::Lost, Some(value)) => of_value(value),
         (Rule::Corrupt, Some(value)) if told => of_value(value),
         // A record of which no client knew.
@@ -333,13 +335,13 @@ fn excuse(run: &Run<Clients>, violation: &Violation) -> Option<Excuse> {
             let in_journal = run.ledger.is_any_journal_damaged().then_some(Excuse::Journal);
             if in_segment { Some(Excuse::Segment) } else { in_journal }
         }
-        // An unsealed segment's last block is written again with the next batch, and so made whole.
+        // The next batch rewrites the active segment's last block, which repairs it.
         (Rule::Changed, _) if told && run.ledger.is_segment_damaged(partition, &directory, violation.offset) => {
             Some(Excuse::Segment)
         }
-        // What came after a journal's damaged end is as if it had never been.
+        // Everything after a journal's corrupt end is treated as never written.
         (Rule::Changed | Rule::WentBack | Rule::Order, _) => run.ledger.was_ambiguous().then_some(Excuse::Tail),
-        // The producer's state went with the record.
+        // The producer state was lost together with the record.
         (Rule::Duplicate | Rule::Hole, _) => run.ledger.is_touched(&directory).then_some(Excuse::Journal),
         (Rule::Phantom, _) => {
             let others = run.ledger.may_hold_others_records(partition, &directory, violation.offset);

@@ -1,4 +1,4 @@
-//! What the clients of groups and transactions share: the topic, what was seen so far, and how to go on after a loss.
+//! State shared by the clients of the group and transaction workload, and their reconnecting connection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,19 +19,19 @@ use crate::clients::{Topic, error, list_topics, place};
 use crate::connection::{Answer, Connection, Lost};
 use crate::replicated::Router;
 
-/// The topic whose partitions are the lists that transactions append to.
+/// The topic that transactions write to. The checker models each partition as an append-only list.
 const LISTS: &str = "lists";
-/// Markers that an operator may send too late; older ones are forgotten.
+/// Number of stale producer epochs remembered for the operator's late markers.
 const MOST_STALE: usize = 64;
 
-/// What one seed's clients do.
+/// The client workload of one seed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Load {
-    /// Transactional ids, each with one producer at a time that is alive.
+    /// Number of transactional ids. Each has one live producer at a time.
     pub(crate) writers: u64,
-    /// Readers of committed records, and of all.
+    /// Number of readers, across both isolation levels.
     pub(crate) readers: u64,
-    /// Members of the classic group, and of that of KIP-848.
+    /// Number of members in the classic group.
     pub(crate) classic_members: u64,
     pub(crate) consumer_members: u64,
     pub(crate) partitions: i32,
@@ -41,7 +41,7 @@ pub(crate) struct Load {
     pub(crate) pause_ms: u64,
 }
 
-/// An epoch that a producer once had in a partition, where it has a later one by now.
+/// A producer epoch that a partition has seen superseded.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stale {
     pub(crate) partition: i32,
@@ -49,23 +49,23 @@ pub(crate) struct Stale {
     pub(crate) epoch: i16,
 }
 
-/// What the clients share.
+/// State shared by all clients of one seed.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
     pub(crate) load: Load,
-    /// Of the broker, or of all that a cluster has: there only members of groups share this.
+    /// Broker addresses. With more than one, only the group members use this struct.
     addresses: Vec<SocketAddr>,
     pub(crate) transactions: RefCell<Transactions>,
     pub(crate) groups: RefCell<Groups>,
     pub(crate) crashes: Cell<u64>,
-    /// Transactions whose end and commits that were acknowledged.
+    /// Number of acknowledged transaction ends and offset commits.
     pub(crate) acknowledged: Cell<u64>,
     pub(crate) stopping: Cell<bool>,
     pub(crate) running: Cell<usize>,
     pub(crate) stale: RefCell<Vec<Stale>>,
     pub(crate) tally: RefCell<BTreeMap<&'static str, u64>>,
     topic: RefCell<Option<Topic>>,
-    /// The epoch that a producer last had acknowledged in a partition.
+    /// Epoch of the last acknowledged batch, by (partition, producer id).
     epochs: RefCell<BTreeMap<(i32, i64), i16>>,
     numbers: Cell<u64>,
 }
@@ -90,7 +90,7 @@ impl Shared {
         })
     }
 
-    /// Starts a client on the machine of `io`; the seed waits for its end.
+    /// Spawns a client on the machine of `io`. The seed waits for it to finish.
     pub(crate) fn run(self: &Rc<Shared>, io: &Io, client: impl Future<Output = ()> + 'static) {
         self.running.set(self.running.get() + 1);
         let shared = self.clone();
@@ -120,7 +120,7 @@ impl Shared {
         Chance::new(self.seed, name)
     }
 
-    /// A number that was never given before.
+    /// Returns a unique number.
     pub(crate) fn number(&self) -> u64 {
         self.numbers.set(self.numbers.get() + 1);
         self.numbers.get()
@@ -134,7 +134,7 @@ impl Shared {
         self.acknowledged.set(self.acknowledged.get() + 1);
     }
 
-    /// A producer had a batch acknowledged in this epoch.
+    /// Records that a batch was acknowledged in `epoch`, and marks the producer's previous epoch as stale.
     pub(crate) fn note_epoch(&self, partition: i32, producer_id: i64, epoch: i16) {
         let before = self.epochs.borrow_mut().insert((partition, producer_id), epoch);
         if let Some(before) = before.filter(|before| *before < epoch) {
@@ -146,7 +146,7 @@ impl Shared {
         }
     }
 
-    /// The topic, once it is there.
+    /// Waits until the topic exists and returns it.
     pub(crate) async fn topic(&self, io: &Io) -> Topic {
         loop {
             if let Some(topic) = self.topic.borrow().clone() {
@@ -156,19 +156,18 @@ impl Shared {
         }
     }
 
-    /// The topic, for those who know that it is there.
+    /// Returns the topic if it has been created.
     pub(crate) fn known_topic(&self) -> Option<Topic> {
         self.topic.borrow().clone()
     }
 }
 
-/// A partition of the topic, as the checkers name it.
+/// Returns the checker's key for a partition of the topic.
 pub(crate) fn list(topic: &Topic, partition: i32) -> Partition {
     place(topic.id, partition)
 }
 
-/// What a coordinator answers whose state is being loaded, or a disk that fails or is full: asked again, it may be
-/// well.
+/// Returns whether a retry may succeed, for example because a coordinator is loading or a disk is full or failing.
 pub(crate) fn may_pass(error: ErrorCode) -> bool {
     matches!(
         error,
@@ -186,12 +185,12 @@ pub(crate) fn may_pass(error: ErrorCode) -> bool {
     )
 }
 
-/// A client's connection, opened anew after each loss.
+/// A client connection that is reopened after each failure.
 pub(crate) struct Line {
     pub(crate) shared: Rc<Shared>,
     pub(crate) io: Io,
     connection: Option<Connection>,
-    /// In a cluster: the group that all of its requests are about, and the way to its coordinator.
+    /// In a cluster: the group that all requests concern, and the router to its coordinator.
     group: Option<(&'static str, Router)>,
 }
 
@@ -200,14 +199,14 @@ impl Line {
         Line { shared, io, connection: None, group: None }
     }
 
-    /// That of a member.
+    /// Creates the connection for a member of `group`.
     pub(crate) fn of_group(shared: Rc<Shared>, io: Io, group: &'static str) -> Line {
         let router = || Router::new(io.clone(), shared.addresses.clone(), shared.chance(0x90_0000 + shared.number()));
         Line { group: shared.is_of_cluster().then(|| (group, router())), ..Line::new(shared.clone(), io.clone()) }
     }
 
-    /// The connection; a loss if the broker is not there. Coordinators are looked for when it is opened, which makes
-    /// their topics.
+    /// Returns the connection, opening it if necessary. Opening also sends FindCoordinator, which creates the internal
+    /// topics.
     pub(crate) async fn connection(&mut self) -> Result<&mut Connection, Lost> {
         if self.connection.is_none() {
             let opened = Connection::open(&self.io, self.shared.address(), self.shared.crashes.get()).await;
@@ -220,10 +219,10 @@ impl Line {
             }
             self.connection = Some(opened);
         }
-        Ok(self.connection.as_mut().expect("it was just opened"))
+        Ok(self.connection.as_mut().expect("the connection was just opened"))
     }
 
-    /// Asks once.
+    /// Sends a request once, without retries.
     pub(crate) async fn ask<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Result<Answer, Lost> {
         if let Some((group, router)) = &mut self.group {
             return router.ask_coordinator(group, request, version).await;
@@ -254,7 +253,7 @@ async fn find_coordinator(connection: &mut Connection, key_type: i8) -> Result<(
     if error(found) == ErrorCode::None { Ok(()) } else { Err(Lost) }
 }
 
-/// Makes the topic.
+/// Creates the topic, retrying until it exists or the workload stops.
 pub(crate) async fn administrate(shared: Rc<Shared>, io: Io) {
     while shared.known_topic().is_none() && !shared.is_stopping() {
         if make(&shared, &io).await.is_err() {
@@ -269,7 +268,7 @@ async fn make(shared: &Shared, io: &Io) -> Result<(), Lost> {
         name: LISTS.into(),
         num_partitions: shared.load.partitions,
         replication_factor: 1,
-        // Clocks may jump by a year, and the producers' with them.
+        // Clocks, including those of producers, may jump by a year.
         configs: vec![CreatableTopicConfig {
             name: "message.timestamp.after.max.ms".into(),
             value: Some(i64::MAX.to_string().into()),

@@ -1,12 +1,14 @@
-//! Transactional producers: they append to a few lists at a time, commit or abort, vanish in the midst, are fenced by
-//! who takes their place, and go on all the same.
+//! Transactional producers. They write to a few partitions, commit or abort, vanish mid-transaction, are fenced by
+//! their successors, and keep sending as zombies.
 //!
-//! Half of the writers are clients of transactions version 2, where each transaction has an epoch of its own: they
-//! send ends twice, on other connections and late, and abort when they do not know whether a batch has arrived. Those
-//! of version 1 (AddPartitionsToTxn 0 to 3, Produce up to 11) may not: with them a late end could end the next
-//! transaction, which is the hole that version 2 closes. So they ask for a new epoch where they have lost the answer
-//! to an end or to an offset; late AddPartitionsToTxn and batches they send as well. A commit is asked for only when all that it is
-//! to hold was acknowledged.
+//! At least half of the writers use transactions v2, where each transaction has its own epoch. They send duplicate and
+//! delayed EndTxn requests on other connections, and may abort when a batch's outcome is unknown.
+//!
+//! Version 1 writers (AddPartitionsToTxn 0 to 3, Produce up to 11) must not do that: a delayed EndTxn could end the
+//! next transaction, which is the flaw that v2 fixes. They request a new epoch after losing the response to EndTxn or
+//! TxnOffsetCommit, but do send delayed AddPartitionsToTxn requests and batches.
+//!
+//! A transaction is committed only after all its writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -33,33 +35,33 @@ use crate::clients::{Topic, error};
 use crate::readers::{draw_how, fetch};
 use crate::shared::{Line, Shared, list, may_pass};
 
-/// A transaction that nobody touches for so long is aborted: the short ones by the broker, the long ones by whoever
-/// comes next.
+/// Transaction timeout short enough for the broker to abort abandoned transactions. With the long timeout, the next
+/// producer aborts them.
 const SHORT_MS: i32 = 800;
 const LONG_MS: i32 = 900_000;
-/// How often something is tried again before its client gives up.
+/// Maximum number of attempts per request.
 const MOST_TRIES: u64 = 40;
-/// From this Produce version on the broker adds partitions, and topics go by id in the next one.
+/// The first Produce version in which the broker adds partitions to the transaction implicitly.
 const PRODUCE_ADDS: i16 = 12;
 const PRODUCE_BY_ID: i16 = 13;
 
-/// The group in which a writer commits offsets, which nobody else does.
+/// Returns the group in which only this writer commits offsets.
 pub(crate) fn group_of(writer: u64) -> String {
     format!("copied-by-{writer}")
 }
 
-/// Why a producer does not go on as it was.
+/// The reason a producer interrupts its transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stop {
-    /// It is told that its place is taken, or cannot know where it stands: the next one takes it.
+    /// The producer is fenced or its state is unknown, so a new producer replaces it.
     Retire,
-    /// It is gone without a word, and what it had begun is left to others.
+    /// The producer disappears and leaves its transaction open.
     Vanish,
-    /// The transaction is given up.
+    /// The transaction must be aborted.
     Abort,
 }
 
-/// One that writes under a transactional id.
+/// One producer instance of a transactional id.
 struct Producer {
     line: Line,
     chance: Chance,
@@ -71,26 +73,26 @@ struct Producer {
     timeout_ms: i32,
     id: i64,
     epoch: i16,
-    /// Which of its writer's producers it is.
+    /// Ordinal of this producer among those of its transactional id.
     number: u64,
-    /// By partition.
+    /// Next sequence number, by partition.
     sequences: BTreeMap<i32, i32>,
-    /// Partitions of which nobody knows whether they have the last batch: its sequence may be taken.
+    /// Partitions whose last batch has an unknown outcome, so its sequence number may be used up.
     unanswered: BTreeSet<i32>,
-    /// Those that were added to the open transaction; needed by who does not bump its epoch alone.
+    /// Partitions added to the open transaction. Only version 1 producers track them.
     added: BTreeSet<i32>,
-    /// Whether an answer was lost that makes a late request of this epoch possible.
+    /// Whether a response was lost, so that a request of this epoch may still arrive.
     unsure: bool,
-    /// Whether nothing but its own end can end the transaction.
+    /// Whether only this producer's own EndTxn can end the transaction.
     is_safe: bool,
 }
 
-/// Writes under one transactional id until the clients stop, and leaves nothing open after.
+/// Writes under one transactional id until the workload stops, and leaves no transaction open.
 pub(crate) async fn write(shared: Rc<Shared>, io: Io, writer: u64) {
     let mut chance = shared.chance(0x300 + writer);
     let topic = shared.topic(&io).await;
     let bumps = writer.is_multiple_of(2) || chance.one_in(4);
-    // A late InitProducerId whose answer was lost may end anything that its writer does later.
+    // A delayed InitProducerId whose response was lost may fence any later producer of this writer.
     let mut may_be_fenced = shared.load.clocks_jump;
     while !shared.is_stopping() {
         let (line, own) = (Line::new(shared.clone(), io.clone()), shared.chance(0x30_0000 + shared.number()));
@@ -105,13 +107,13 @@ pub(crate) async fn write(shared: Rc<Shared>, io: Io, writer: u64) {
         }
         tracing::debug!(writer, ?stop, "producer {} ends", producer.number);
     }
-    // Whatever hangs is aborted.
+    // Abort any transaction that is still open.
     let line = Line::new(shared.clone(), io);
     Producer::new(line, chance, topic, (writer, bumps, LONG_MS)).init().await;
 }
 
 impl Producer {
-    /// One without an id: (its writer, whether each transaction has an epoch of its own, how long one may take).
+    /// Creates a producer that has no producer id yet.
     fn new(line: Line, chance: Chance, topic: Topic, (writer, bumps, timeout_ms): (u64, bool, i32)) -> Producer {
         Producer {
             line,
@@ -136,7 +138,7 @@ impl Producer {
         self.line.shared.clone()
     }
 
-    /// Takes the writer's place; false if an answer to that was lost on the way.
+    /// Sends InitProducerId until it succeeds, fencing earlier producers. Returns false if any response was lost.
     async fn init(&mut self) -> bool {
         let mut is_sure = true;
         loop {
@@ -157,13 +159,13 @@ impl Producer {
                 ErrorCode::None => {
                     (self.id, self.epoch) = (response.producer_id, response.producer_epoch);
                     self.number = self.shared().transactions.borrow_mut().producer_given(self.writer);
-                    tracing::debug!(self.writer, self.number, self.id, self.epoch, "a producer");
+                    tracing::debug!(self.writer, self.number, self.id, self.epoch, "producer initialized");
                     self.shared().count("producers");
                     return is_sure;
                 }
                 other if may_pass(other) => self.line.pause(self.chance.between(1, 30)).await,
                 other => {
-                    let what = format!("InitProducerId of {} answers {other:?}", self.name);
+                    let what = format!("InitProducerId for {} returned {other:?}", self.name);
                     self.shared().transactions.borrow_mut().broken(Rule::Producer, None, what);
                     self.line.pause(100).await;
                 }
@@ -196,7 +198,7 @@ impl Producer {
         self.end(number, commit).await
     }
 
-    /// All that the transaction is to hold.
+    /// Performs the reads, writes and offset commit of a transaction.
     async fn fill(&mut self, number: u64) -> Result<(), Stop> {
         if self.chance.one_in(3) {
             self.read_within(number).await;
@@ -221,7 +223,7 @@ impl Producer {
         Ok(())
     }
 
-    /// It reads what others have committed, as who copies does.
+    /// Reads committed records within the transaction, as a consume-transform-produce application does.
     async fn read_within(&mut self, number: u64) {
         let partition = self.chance.below(self.topic.partitions as u64) as i32;
         let place = list(&self.topic, partition);
@@ -268,7 +270,7 @@ impl Producer {
         Err(Stop::Retire)
     }
 
-    /// One batch, until it is acknowledged.
+    /// Produces one batch, with retries.
     async fn produce(&mut self, number: u64, partition: i32) -> Result<(), Stop> {
         let shared = self.shared();
         let sequence = self.sequences.get(&partition).copied().unwrap_or(0);
@@ -333,7 +335,7 @@ impl Producer {
         }
     }
 
-    /// Commits an offset with the transaction, at its writer's own place: the transaction's number.
+    /// Commits the transaction's number as an offset in the writer's own group, as part of the transaction.
     async fn commit_offset(&mut self, number: u64) -> Result<(), Stop> {
         if !self.bumps {
             self.add_offsets().await?;
@@ -438,7 +440,8 @@ impl Producer {
         Err(Stop::Retire)
     }
 
-    /// What an error means: a pause, or the end of this producer.
+    /// Pauses after a transient error. Otherwise stops the producer, and reports a violation if the error is
+    /// unexpected.
     async fn consider(&mut self, what: &str, error: ErrorCode) -> Result<(), Stop> {
         tracing::debug!(self.writer, self.number, ?error, "{what}");
         if may_pass(error) {
@@ -456,7 +459,7 @@ impl Producer {
         );
         let is_newest = self.number == self.newest();
         if !is_end || (self.is_safe && is_newest) {
-            let what = format!("{what} of {} answers {error:?}", self.name);
+            let what = format!("{what} for {} returned {error:?}", self.name);
             self.shared().transactions.borrow_mut().broken(Rule::Producer, None, what);
         }
         match self.bumps && error == ErrorCode::TransactionAbortable {
@@ -474,7 +477,7 @@ impl Producer {
         self.shared().transactions.borrow_mut().accepted(&what, self.number, newest);
     }
 
-    /// Sends the same request on a connection of its own, at once or late; nobody looks at the answer.
+    /// Sends a duplicate request on a new connection after a random delay, ignoring the response.
     fn send_also<R: Request<'static> + std::fmt::Debug + 'static>(&mut self, request: R, version: i16) {
         let (shared, io) = (self.shared(), self.line.io.clone());
         let late = self.chance.log_below(12);
@@ -487,7 +490,7 @@ impl Producer {
         });
     }
 
-    /// Sends the end on a connection of its own, at once or late.
+    /// Sends a duplicate EndTxn on a new connection after a random delay.
     fn end_also(&mut self, transaction: u64, request: EndTxnRequest<'static>) {
         let (shared, io) = (self.shared(), self.line.io.clone());
         let (late, name, number, writer) = (self.chance.log_below(12), self.name.clone(), self.number, self.writer);
@@ -505,8 +508,8 @@ impl Producer {
         });
     }
 
-    /// One that is thought to be dead comes back, and goes on with its transaction as if nothing had been. It may
-    /// commit what `is_whole`.
+    /// Spawns a zombie copy of this producer that resumes the transaction after a delay. It may commit only if
+    /// `is_complete`.
     fn haunt(&mut self, transaction: u64, is_whole: bool) {
         let (shared, io) = (self.shared(), self.line.io.clone());
         let line = Line::new(shared.clone(), io.clone());

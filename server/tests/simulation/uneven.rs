@@ -1,11 +1,15 @@
-//! Uneven lives: a hot topic beside many idle ones, bursts, hours and days in which nothing happens, and clients that are
-//! a nuisance: slow uploaders, some that announce a request and do not send it, readers that do not read, waiters that
-//! vanish, and others that want more than there is (`greedy.rs`). Whatever they do, a small request of another client is
-//! answered within a second, members of groups stay members, every partition takes records to the end, and a power loss
-//! at the end takes nothing that was acknowledged. The disk is slow now and then, lacks something, and runs full; it does
-//! not fail. When all clients and topics have gone, and what is remembered of them is old enough, nothing holds memory.
+//! Uneven load: one hot topic among many idle ones, bursts, idle hours and days, and abusive clients. These upload
+//! slowly, send only a request's length, never read responses, disconnect while waiting, or demand too many resources
+//! (`greedy`). The disk is sometimes slow or full and resources run out, but the disk never fails.
 //!
-//! Each seed draws a `--journal`, a `--memory` and a number of shards of its own for each life.
+//! The tests require that:
+//!
+//! - other clients' small requests complete within a second;
+//! - group members keep their membership and every partition stays writable;
+//! - a final power loss loses no acknowledged data;
+//! - no memory stays in use once all clients and topics are gone and their state has expired.
+//!
+//! Each broker run has a random `--journal`, `--memory` and shard count.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -33,32 +37,32 @@ use crate::{log_time_of, setting, show_log};
 mod greedy;
 mod stateful;
 
-/// A small request waits no longer, in virtual time.
+/// Maximum latency of a small request, in virtual time.
 const SOON: Duration = Duration::from_secs(1);
-/// How long one spell of load lasts.
+/// Duration of one load phase.
 const SPELL: Duration = Duration::from_secs(5);
-/// What clients need to end what they have begun, and a broker to start.
+/// Time allowed for clients to finish, or for the broker to start.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The stream of chance, apart from the other workloads'.
+/// Random stream id, distinct from those of the other workloads.
 const STREAM: u64 = 0x756e_6576_656e;
 const STILL: &str = "604800000";
-/// Topics in which next to nothing happens.
+/// Number of nearly idle topics.
 const QUIET_TOPICS: u64 = 50;
-/// Nanoseconds for each byte of a file that is unlinked.
+/// Simulated unlink time, in nanoseconds per byte of the file.
 const REMOVAL_NS: u64 = 1_000;
-/// After so long all is forgotten that is remembered of clients.
+/// Time after which all client state on the broker has expired.
 const FORGOTTEN: Duration = Duration::from_secs(4 * 3600);
 
-/// What a seed's clients share.
+/// State shared by all clients of one seed.
 struct Swarm {
     address: SocketAddr,
     known: Rc<Known>,
     stopping: Cell<bool>,
-    /// Whether the disk has been full in this spell: then topics are not made soon.
+    /// Whether the disk was full in this load phase, in which case topic changes may be slow.
     was_full: Cell<bool>,
-    /// The clients that have not ended, by their functions.
+    /// Function names of the clients still running.
     running: RefCell<Vec<&'static str>>,
-    /// Small requests and the longest that one of them took.
+    /// Number of small requests measured.
     asked: Cell<u64>,
     longest: Cell<Duration>,
     late: RefCell<Vec<String>>,
@@ -72,7 +76,7 @@ impl Swarm {
         io.spawn(Class::Foreground, async move {
             client.await;
             let mut running = swarm.running.borrow_mut();
-            let own = running.iter().position(|other| *other == name).expect("it was put there");
+            let own = running.iter().position(|other| *other == name).expect("the client is registered as running");
             running.swap_remove(own);
         });
     }
@@ -91,14 +95,14 @@ impl Swarm {
     }
 }
 
-/// What one seed came to.
+/// The result of one seed.
 struct Outcome {
     asked: u64,
     longest: Duration,
     wrong: Vec<String>,
 }
 
-/// How many there are of each nuisance.
+/// Number of abusive clients of each kind.
 struct Nuisances {
     uploaders: u64,
     announcers: u64,
@@ -134,17 +138,17 @@ fn live(seed: u64, crowd: u64) -> Outcome {
     if wrong.is_empty() {
         cluster.start(2, false);
         let ended = ready(&cluster).and_then(|()| check(&cluster, &swarm)).and_then(|()| delete_all(&cluster, &swarm));
-        wrong.extend(ended.err().map(|what| format!("after all {what}")));
+        wrong.extend(ended.err().map(|what| format!("in the final check: {what}")));
     }
     let turn = cluster.world.longest_turn();
     if turn > 2 * TURN {
-        wrong.push(format!("a core was held for {turn}"));
+        wrong.push(format!("a task did {turn} units of work without yielding"));
     }
     wrong.extend(swarm.late.take());
     Outcome { asked: swarm.asked.get(), longest: swarm.longest.get(), wrong }
 }
 
-/// The network is as networks are; the disk lacks something or is slow in half of the seeds.
+/// Returns ordinary network jitter plus, in half of the seeds, slow I/O and resource exhaustion.
 fn draw_faults(chance: &mut Chance) -> Faults {
     let mut faults = Faults { chunking: 0.1, network_delay: 0.02, slow_mail: 0.02, ..Faults::none() };
     faults.network_delay_max = Duration::from_millis(20);
@@ -183,8 +187,8 @@ fn draw_layout(chance: &mut Chance) -> Layout {
 fn ready(cluster: &Cluster) -> Result<(), String> {
     cluster.world.set_removal_time(cluster.broker, 0);
     let faults = cluster.world.faults();
-    // A start may end for want of something, and begins anew. Each of its hundreds of files can lack, so that it may never come
-    // through: in the end somebody raises the limit.
+    // Startup can fail on resource exhaustion and is retried. It opens hundreds of files and might never succeed, so
+    // eventually lift the descriptor limit, as an operator would.
     for tries in 0..50 {
         if tries == 20 {
             cluster.world.set_faults(Faults { no_descriptors: 0.0, ..faults.clone() });
@@ -196,12 +200,12 @@ fn ready(cluster: &Cluster) -> Result<(), String> {
         cluster.start(cluster.shards(), false);
     }
     cluster.world.set_faults(faults);
-    // What a start removes are journals of other sizes: that is not what is to be seen here.
+    // Slow down unlinks only now: removing old journals at startup is not under test.
     cluster.world.set_removal_time(cluster.broker, REMOVAL_NS);
-    if cluster.is_ready() && cluster.is_running() { Ok(()) } else { Err("the broker does not start".to_owned()) }
+    if cluster.is_ready() && cluster.is_running() { Ok(()) } else { Err("the broker failed to start".to_owned()) }
 }
 
-/// One life: spells of load, between them silence of up to a day.
+/// Drives one broker run: load phases separated by idle periods of up to 50 hours.
 fn life_of(
     cluster: &Cluster,
     swarm: &Rc<Swarm>,
@@ -234,7 +238,7 @@ fn life_of(
         cluster.world.run_for(SPELL);
         cluster.world.set_disk_capacity(cluster.broker, 1 << 40);
         if !cluster.is_running() {
-            return Err("the broker ends".to_owned());
+            return Err("the broker exited".to_owned());
         }
         settle(cluster, swarm)?;
         swarm.was_full.set(false);
@@ -259,11 +263,11 @@ fn settle(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     if stopped && cluster.is_running() {
         Ok(())
     } else {
-        Err(format!("clients do not end: {:?}", swarm.running.borrow()))
+        Err(format!("clients did not stop: {:?}", swarm.running.borrow()))
     }
 }
 
-/// Load for a while. There are fewer than 2 to the power of `crowd` nuisances of a kind.
+/// Starts the clients of one load phase, with fewer than 2 to the power of `abuse_bits` abusive clients per kind.
 fn spell(cluster: &Cluster, swarm: &Rc<Swarm>, chance: &mut Chance, crowd: u64) {
     let io = cluster.world.io(cluster.clients, 0);
     let own = |chance: &mut Chance| Chance::new(chance.next(), STREAM);
@@ -311,7 +315,7 @@ fn spell(cluster: &Cluster, swarm: &Rc<Swarm>, chance: &mut Chance, crowd: u64) 
     swarm.run(&io, |swarm, io| ask_small(swarm, io, asking));
 }
 
-/// Writes once more and deletes all topics at once: nothing is held for them then.
+/// Writes once more, deletes all topics and checks that their memory is released.
 fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     let io = cluster.world.io(cluster.clients, 0);
     swarm.run(&io, |swarm, io| async move {
@@ -325,9 +329,9 @@ fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     cluster.world.run_for(FORGOTTEN);
     let remembered = cluster.remembered();
     if !remembered.is_empty() {
-        return Err(format!("memory is held for nobody: {remembered:?}"));
+        return Err(format!("memory is still in use after all state has expired: {remembered:?}"));
     }
-    // The coordinators' own topics are left, whose records share buffers with others.
+    // Delete the internal topics too, because their records share buffers with other topics.
     swarm.run(&io, |swarm, io| async move {
         let mut caller = Caller::new(&io, swarm.address);
         for topic in caller.list().await {
@@ -338,11 +342,11 @@ fn delete_all(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     cluster.world.run_for(QUIET);
     match cluster.tail_bytes() {
         0 => Ok(()),
-        bytes => Err(format!("{bytes} bytes of topics that are gone are held")),
+        bytes => Err(format!("{bytes} bytes of deleted topics are still cached")),
     }
 }
 
-/// Everything acknowledged is there, and every partition takes more.
+/// Checks that all acknowledged data is readable and every partition accepts writes.
 fn check(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     let found: Rc<RefCell<Option<Result<(), String>>>> = Rc::default();
     let result = found.clone();
@@ -355,13 +359,13 @@ fn check(cluster: &Cluster, swarm: &Rc<Swarm>) -> Result<(), String> {
     });
     cluster.world.run_until(PATIENCE, || found.borrow().is_some() || !cluster.is_running());
     let outcome = found.borrow_mut().take();
-    outcome.unwrap_or_else(|| Err("not everything is available".to_owned()))
+    outcome.unwrap_or_else(|| Err("some data is unavailable".to_owned()))
 }
 
-/// Large batches to the hot topic: some in a row, then a pause.
+/// Produces bursts of large batches to the hot topic.
 async fn burst(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let topics = swarm.topics();
-    let hot = topics.iter().find(|topic| topic.name == "hot").expect("it was made first");
+    let hot = topics.iter().find(|topic| topic.name == "hot").expect("the hot topic exists");
     let mut caller = Caller::new(&io, swarm.address);
     while !swarm.stopping.get() {
         for _ in 0..chance.log_below(5) {
@@ -372,7 +376,7 @@ async fn burst(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// One small record to an idle partition now and then, each of which must be taken soon.
+/// Produces occasional small records to random partitions and measures the latency.
 async fn append_small(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let topics = swarm.topics();
     let mut caller = Caller::new(&io, swarm.address);
@@ -381,18 +385,18 @@ async fn append_small(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
         let partition = chance.below(topic.partitions as u64) as i32;
         let began = io.now();
         let taken = caller.produce(&swarm.known, topic, partition, 40, None).await;
-        swarm.note(if taken { "a small Produce" } else { "a refused Produce" }, io.now().since(began));
+        swarm.note(if taken { "a small Produce" } else { "a rejected Produce" }, io.now().since(began));
         io.sleep(Duration::from_millis(chance.log_below(8))).await;
     }
 }
 
-/// Metadata and small reads, each of which must be answered soon.
+/// Sends Metadata and small Fetch requests and measures the latency.
 async fn ask_small(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let topics = swarm.topics();
     let mut caller = Caller::new(&io, swarm.address);
     while !swarm.stopping.get() {
         if chance.one_in(16) {
-            // Long work, of which others must not notice anything.
+            // An expensive request, which must not delay other clients.
             let name = |at: u64| MetadataRequestTopic { name: Some(format!("none-{at}").into()), ..Default::default() };
             let topics = Some((0..chance.between(1, 8_000)).map(name).collect());
             let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
@@ -427,7 +431,7 @@ fn fetch_request(topic: &Topic, partitions: &[i32], max_wait_ms: i32, max_bytes:
     FetchRequest { max_wait_ms, min_bytes, max_bytes: 1 << 20, topics: vec![topic], ..Default::default() }
 }
 
-/// A Produce of some hundred kB that comes in small pieces; never whole.
+/// Trickles a large Produce request in small pieces and never completes it.
 async fn upload_slowly(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let Ok(stream) = io.connect(swarm.address).await else { return };
     let size = chance.between(100_000, 2_000_000) as usize;
@@ -438,7 +442,7 @@ async fn upload_slowly(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
         ..Default::default()
     };
     let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: vec![data], ..Default::default() };
-    let chunks = request_frame(13, 1, Some("slow"), &request).expect("a request that can be written");
+    let chunks = request_frame(13, 1, Some("slow"), &request).expect("the request encodes");
     let mut frame: Bytes = chunks.concat().into();
     let piece = chance.between(100, 2_000) as usize;
     while !swarm.stopping.get() && frame.len() > piece {
@@ -449,7 +453,7 @@ async fn upload_slowly(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// The length of a large request, and nothing behind it.
+/// Sends the length prefix of a large request and nothing else.
 async fn announce(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let Ok(stream) = io.connect(swarm.address).await else { return };
     let size = chance.between(100_000, 2_000_000) as u32;
@@ -459,11 +463,11 @@ async fn announce(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// Large reads in a row whose answers nobody reads.
+/// Pipelines large fetches and never reads the responses.
 async fn stall(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let Ok(mut connection) = Connection::open(&io, swarm.address, 0).await else { return };
     let topics = swarm.topics();
-    let hot = topics.iter().find(|topic| topic.name == "hot").expect("it was made first");
+    let hot = topics.iter().find(|topic| topic.name == "hot").expect("the hot topic exists");
     for _ in 0..chance.between(1, 8) {
         if connection.send(&fetch_request(hot, &[0, 1], 0, 1 << 20), 17).await.is_err() {
             return;
@@ -474,10 +478,10 @@ async fn stall(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// Waits at many partitions for what does not come, and is gone before; again and again.
+/// Repeatedly starts a long-polling fetch on many partitions and disconnects before it completes.
 async fn vanish(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let topics = swarm.topics();
-    let idle = topics.iter().find(|topic| topic.name == "idle").expect("it was made first");
+    let idle = topics.iter().find(|topic| topic.name == "idle").expect("the idle topic exists");
     let all: Vec<i32> = (0..idle.partitions).collect();
     while !swarm.stopping.get() {
         let Ok(mut connection) = Connection::open(&io, swarm.address, 0).await else { return };
@@ -487,14 +491,15 @@ async fn vanish(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// What a planted bug does to the lives beside a crowd: which seeds see it, and what the first of them saw.
+/// Runs seeds with `bug` planted and many abusive clients. Returns the seeds that detect it and the first failure
+/// message.
 #[cfg(feature = "planted")]
 pub(crate) fn found(bug: engine::planted::Bug, seeds: u64) -> (Vec<u64>, String) {
     engine::planted::plant(Some(bug));
     let lived = |seed| (seed, catch_unwind(AssertUnwindSafe(|| live(seed, 9).wrong)));
     let wrong = (0..seeds).map(lived).filter_map(|(seed, wrong)| match wrong {
         Ok(wrong) => wrong.into_iter().next().map(|what| (seed, what)),
-        Err(_) => Some((seed, "a panic".to_owned())),
+        Err(_) => Some((seed, "panicked".to_owned())),
     });
     let (found, mut what): (Vec<_>, Vec<_>) = wrong.unzip();
     engine::planted::plant(None);
@@ -514,7 +519,7 @@ fn answers_soon(seeds: u64, crowd: u64) {
     }
     println!("{asked} small requests, the longest took {longest:?}");
     assert!(asked > 100 * seeds, "too few small requests");
-    assert!(wrong.is_empty(), "{} seeds:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} seeds failed:\n{}", wrong.len(), wrong.join("\n"));
 }
 
 #[test]

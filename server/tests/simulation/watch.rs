@@ -1,7 +1,7 @@
-//! What holds at each moment of a broker's life, whatever its clients and its disk do; looked at each millisecond.
+//! Invariants that hold at all times, whatever clients and disks do. They are checked every virtual millisecond.
 //!
-//! No use of a core's memory takes more than its share, nor do all together; and nobody waits at a shard whose request is
-//! not under way. Who breaks it ends the test there and then, so that the log ends where it happened.
+//! No memory class of a core exceeds its budget, nor does their total, and every waiter at a shard belongs to a request
+//! in flight. A violation panics immediately, so the log ends where it occurred.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -10,41 +10,44 @@ use engine::accounts::{Accounts, Class};
 use engine::io::Instant;
 use engine::node::{Core, WeakCore};
 
-/// How often the cores are looked at.
+/// Interval between invariant checks.
 pub(crate) const LOOK: Duration = Duration::from_millis(1);
-/// What logs may hold beyond their share: one request of the largest batches here, which is taken whole.
+/// Bytes by which logs may exceed their budget: one request of the largest size used here, which is admitted whole.
 const ONE_REQUEST: usize = 2 << 20;
-/// A wait is cancelled by a message to another core, which may have been stopped for as long.
+/// How long a waiter may outlive its request. Cancellation is a message to another core, which may be paused this long.
 const CANCELLED: Duration = Duration::from_secs(6);
 
-/// The cores of the life that runs.
+/// Checks the invariants on the cores of the running broker.
 #[derive(Default)]
 pub(crate) struct Watch {
     cores: RefCell<Vec<Watched>>,
-    /// Since when more wait than have asked.
+    /// Since when there have been more waiters than the requests in flight explain.
     crowded: Cell<Option<Instant>>,
 }
 
 struct Watched {
     core: WeakCore,
-    /// What it held when it was looked at last, and what it might hold: in no segment yet, for tails, and in all.
+    /// (usage, limit) at the previous check for undrained data, the tail cache and the total.
     held: Cell<[(usize, usize); 3]>,
 }
 
 impl Watch {
-    /// Another life begins.
+    /// Forgets the previous run's cores when the broker restarts.
     pub(crate) fn begin(&self) {
         self.cores.take();
         self.crowded.take();
     }
 
-    /// A core of this life has started.
+    /// Registers a core that has started.
     pub(crate) fn add(&self, core: &Core) {
         self.cores.borrow_mut().push(Watched { core: core.downgrade(), held: Cell::default() });
     }
 
+    /// Checks the invariants on all cores.
+    ///
     /// # Panics
-    /// If anything is wrong.
+    ///
+    /// Panics if an invariant is violated.
     pub(crate) fn look(&self, now: Instant) {
         let (mut cores, mut asked, mut waiting) = (0, 0, 0);
         for watched in &*self.cores.borrow() {
@@ -61,50 +64,50 @@ impl Watch {
             return;
         }
         let since = self.crowded.get().unwrap_or(now);
-        assert!(now.since(since) < CANCELLED, "{waiting} wait on {cores} cores, and {asked} requests are under way");
+        assert!(now.since(since) < CANCELLED, "{waiting} waiters on {cores} cores, but only {asked} requests in flight");
         self.crowded.set(Some(since));
     }
 }
 
-/// Requests under way, and a few that are only arriving: each holds memory until it is answered.
+/// Counts the requests in flight, including partly received ones. Each holds memory until its response is sent.
 fn requests(accounts: &Accounts) -> usize {
     let classes = [Class::ReceivedSmall, Class::Received, Class::ReceivedLarge, Class::Waiters];
     classes.into_iter().map(|class| accounts.holders(class)).sum()
 }
 
 impl Watched {
-    /// What takes more than its share.
+    /// Returns an error message if memory use exceeds a budget.
     fn exceeds(&self, accounts: &Accounts) -> Option<String> {
         let exceeded = accounts.exceeded();
         if !exceeded.is_empty() {
-            return Some(format!("{exceeded:?} hold more than they may"));
+            return Some(format!("memory classes {exceeded:?} exceed their budgets"));
         }
-        // These have one holder for all, which may be alone with as much as it likes.
+        // Producer state has a single holder, and the check above lets a sole holder exceed the budget.
         let (producers, most) = (accounts.used(Class::Producers), accounts.limit(Class::Producers));
         if producers > most {
             return Some(format!("producers hold {producers} bytes of {most}"));
         }
         let limit = |class| accounts.limit(class);
         let (undrained, cached) = (accounts.used(Class::Undrained), accounts.used(Class::TailCache));
-        // A part of what others leave idle is as much again at most; a buffer that stays is half full of what is in no
-        // segment yet.
+        // Borrowing idle memory at most doubles the cache limit. A pinned buffer is at least half full of undrained
+        // data.
         let most_cached = 2 * limit(Class::TailCache) + limit(Class::Undrained) + 2 * undrained;
-        // On a full disk the broker's own records may take as much again as producers.
+        // On a full disk, internal records may use as much memory again as produced records.
         let most_undrained = 2 * limit(Class::Undrained);
         let all = Class::ALL.into_iter().map(limit).sum::<usize>() + limit(Class::Undrained);
         let held = [
-            ("what is in no segment yet", undrained, undrained, most_undrained),
-            // What gets into its segment becomes a part of the cache: both together say whether tails grow.
+            ("undrained data", undrained, undrained, most_undrained),
+            // Drained data moves to the cache, so only the sum shows whether tails are growing.
             ("the tail cache", cached, undrained + cached, most_cached),
             ("everything", accounts.total(), accounts.total(), all),
         ];
         let before = self.held.replace(held.map(|(_, _, sum, most)| (sum, most)));
         for ((what, bytes, sum, most), (sum_before, most_before)) in held.into_iter().zip(before) {
-            // A start may have taken over more than this life's memory allows: then it gets less. And a group's state may take
-            // at once what tails had until then.
+            // Only growth is a violation: recovery may load more than the budget allows, and group state may suddenly
+            // reclaim memory lent to tails.
             let grows = sum_before > 0 && sum > sum_before;
             if grows && bytes > most.max(most_before) + ONE_REQUEST {
-                return Some(format!("{what} takes {bytes} bytes of {most}"));
+                return Some(format!("{what} uses {bytes} bytes, but the limit is {most}"));
             }
         }
         None

@@ -1,4 +1,4 @@
-//! A broker in simulation, and clients that ask it one request at a time or send several before they listen.
+//! Test harness: a simulated broker, and a client that sends requests one at a time or pipelined.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -16,16 +16,16 @@ use crate::cluster::{Cluster, Layout};
 const SHARDS: u64 = 2;
 const JOURNAL_BYTES: u64 = 256 << 20;
 
-/// A broker that runs, and a machine for its clients.
+/// A running simulated broker and a machine for its clients.
 pub(crate) struct Bench(Cluster);
 
 impl Bench {
-    /// A broker with these settings, under Kafka's names.
+    /// Starts a broker with the given Kafka broker configs.
     pub(crate) fn new(seed: u64, configs: &[(&str, &str)]) -> Bench {
         Bench::with_memory(seed, 256 << 20, configs)
     }
 
-    /// The same with so much memory.
+    /// Like `new`, with a total memory budget of `memory_bytes`.
     pub(crate) fn with_memory(seed: u64, memory_bytes: u64, configs: &[(&str, &str)]) -> Bench {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let layout = Layout {
@@ -45,47 +45,47 @@ impl Bench {
     fn start(&self) {
         self.0.start(SHARDS as usize, false);
         let listens = self.0.world.run_until(Duration::from_secs(60), || self.0.is_ready());
-        assert!(listens, "the broker listens: {:?}", self.0.take_failures());
+        assert!(listens, "the broker did not start listening: {:?}", self.0.take_failures());
     }
 
-    /// Loses power and starts again: nothing is left but what was flushed.
+    /// Simulates a power loss and restarts. Only flushed data is sure to survive.
     pub(crate) fn lose_power(&self) {
         self.0.world.crash(self.0.broker, CrashKind::PowerLoss);
         self.start();
     }
 
-    /// Stops in order and starts again.
+    /// Shuts down cleanly and restarts.
     pub(crate) fn restart(&self) {
         self.0.world.stop(self.0.broker);
         assert!(
             self.0.world.run_until(Duration::from_secs(60), || !self.0.world.is_running(self.0.broker)),
-            "it stops"
+            "the broker did not stop"
         );
         self.start();
     }
 
-    /// Lets time pass.
+    /// Advances the simulation by `duration`.
     pub(crate) fn run_for(&self, duration: Duration) {
         self.0.world.run_for(duration);
     }
 
-    /// How many files of the broker have this ending.
+    /// Counts the broker's files whose path ends with `suffix`.
     pub(crate) fn files(&self, ending: &str) -> usize {
         self.0.world.files(self.0.broker).iter().filter(|(path, _)| path.to_string_lossy().ends_with(ending)).count()
     }
 
-    /// Bytes of the broker's files with this ending.
+    /// Returns the total bytes of the broker's files whose path ends with `suffix`.
     pub(crate) fn size(&self, ending: &str) -> u64 {
         let files = self.0.world.files(self.0.broker);
         files.iter().filter(|(path, _)| path.to_string_lossy().ends_with(ending)).map(|(_, size)| *size).sum()
     }
 
-    /// The most that one poll of a task has done.
+    /// Returns the most work that a task has reported in a single poll.
     pub(crate) fn longest_turn(&self) -> usize {
         self.0.world.longest_turn()
     }
 
-    /// From now on the longest poll of a task of the broker is measured.
+    /// Starts measuring the longest poll of the broker's tasks.
     pub(crate) fn time_polls(&self) {
         self.0.world.time_polls(self.0.broker);
     }
@@ -95,67 +95,67 @@ impl Bench {
         self.0.world.longest_poll()
     }
 
-    /// What the broker's disk has been asked for so far.
+    /// Returns the number of disk operations that the broker has issued.
     pub(crate) fn disk_operations(&self) -> u64 {
         self.0.world.disk_operations(self.0.broker)
     }
 
-    /// A figure, summed over the broker's cores.
+    /// Returns a metric summed over the broker's cores.
     pub(crate) fn figure(&self, of: impl Fn(&CoreStats) -> u64) -> u64 {
         self.0.stats().iter().map(|core| of(core)).sum()
     }
 
-    /// The broker's files.
+    /// Returns the paths of all the broker's files.
     pub(crate) fn paths(&self) -> Vec<String> {
         self.0.world.files(self.0.broker).iter().map(|(path, _)| path.to_string_lossy().into_owned()).collect()
     }
 
-    /// Changes a byte of a file of the broker.
+    /// Flips one bit at byte `at` of a broker file.
     pub(crate) fn damage(&self, path: &str, at: usize) {
         let (world, broker) = (&self.0.world, self.0.broker);
-        let mut content = world.file_content(broker, path.as_ref()).expect("it is there");
+        let mut content = world.file_content(broker, path.as_ref()).expect("the file exists");
         content[at] ^= 1;
         world.put_file(broker, path.as_ref(), &content);
     }
 
-    /// Runs a client.
+    /// Runs a client to completion and returns its result.
     pub(crate) fn ask<T: 'static, F: Future<Output = T> + 'static>(&self, make: impl FnOnce(Io, SocketAddr) -> F) -> T {
         let address = self.0.address;
         self.0.world.block_on(self.0.clients, |io| make(io, address))
     }
 }
 
-/// The request for a new topic.
+/// Builds a CreateTopics request for one topic.
 pub(crate) fn topic(name: &str, partitions: i32) -> CreateTopicsRequest<'_> {
     let topic =
         CreatableTopic { name: name.into(), num_partitions: partitions, replication_factor: 1, ..Default::default() };
     CreateTopicsRequest { topics: vec![topic], timeout_ms: 1000, validate_only: false }
 }
 
-/// A client's end of a connection.
+/// A client connection.
 pub(crate) struct Client {
     stream: Stream,
     arrived: BytesMut,
-    /// The number of the last request; they count from 1.
+    /// Correlation id of the latest request. Ids start at 1.
     pub(crate) sent: i32,
     client_id: String,
 }
 
 impl Client {
-    /// Connects.
+    /// Connects to the broker, panicking on failure.
     pub(crate) async fn connect(io: &Io, address: SocketAddr, client_id: &str) -> Client {
         let stream = io.connect(address).await.expect("the broker listens");
         Client { stream, arrived: BytesMut::new(), sent: 0, client_id: client_id.to_owned() }
     }
 
-    /// Makes a topic, which must not be there; gives its id.
+    /// Creates a topic that must not exist yet and returns its id.
     pub(crate) async fn make_topic(&mut self, name: &str, partitions: i32) -> Uuid {
         let created = &self.ask(&topic(name, partitions), 7).await.topics[0];
         assert_eq!(created.error_code, 0, "{name}");
         created.topic_id
     }
 
-    /// The answer to a request; `None` if the broker has closed the connection.
+    /// Sends a request and returns the response, or `None` if the broker closed the connection.
     pub(crate) async fn try_ask<'a, R: Request<'a>>(
         &mut self,
         request: &R,
@@ -166,12 +166,12 @@ impl Client {
         self.try_answer::<R>(self.sent, version).await
     }
 
-    /// The answer to a request.
+    /// Sends a request and returns the response. Panics if the connection closes.
     pub(crate) async fn ask<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> R::Response<'static> {
-        self.try_ask(request, version).await.expect("an answer")
+        self.try_ask(request, version).await.expect("the broker responds")
     }
 
-    /// The bytes of a request.
+    /// Encodes a request frame with the next correlation id.
     pub(crate) fn frame<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Vec<Bytes> {
         self.sent += 1;
         let mut encoder = Encoder::frame();
@@ -179,21 +179,21 @@ impl Client {
         let header = RequestHeader { api_key: R::API_KEY, api_version: version, correlation_id: self.sent, client_id };
         header.encode(&mut encoder);
         request.encode(&mut encoder, version);
-        encoder.finish().expect("the request is right")
+        encoder.finish().expect("the request encodes")
     }
 
-    /// Sends bytes, such as those of several requests at once.
+    /// Sends raw bytes, for example several pipelined requests.
     pub(crate) async fn send(&self, chunks: Vec<Bytes>) {
-        self.stream.write(vec![chunks.concat().into()]).await.expect("the broker reads");
+        self.stream.write(vec![chunks.concat().into()]).await.expect("the connection is open");
     }
 
-    /// Sends bytes; whether the broker has not closed the connection.
+    /// Sends raw bytes. Returns false if the broker closed the connection.
     pub(crate) async fn try_send(&self, chunks: Vec<Bytes>) -> bool {
         self.stream.write(vec![chunks.concat().into()]).await.is_ok()
     }
 
-    /// The next answer, which must be that of the request with this number; `None` if the broker has closed the connection.
-    /// Answers live as long as the test.
+    /// Reads the next response, which must have correlation id `number`. Returns `None` if the broker closed the
+    /// connection. The frame is leaked so that the response can borrow from it.
     pub(crate) async fn try_answer<'a, R: Request<'a>>(
         &mut self,
         number: i32,
@@ -201,22 +201,22 @@ impl Client {
     ) -> Option<R::Response<'static>> {
         let frame: &'static [u8] = Box::leak(self.receive().await?.to_vec().into_boxed_slice());
         let mut decoder = Decoder::new(frame);
-        let header = ResponseHeader::decode(&mut decoder, R::API_KEY, version).expect("a header");
-        assert_eq!(header.correlation_id, number, "answers leave in the order of their requests");
-        let response = R::Response::decode(&mut decoder, version).expect("an answer");
-        decoder.finish().expect("nothing follows the answer");
+        let header = ResponseHeader::decode(&mut decoder, R::API_KEY, version).expect("the response header decodes");
+        assert_eq!(header.correlation_id, number, "responses arrive in request order");
+        let response = R::Response::decode(&mut decoder, version).expect("the response decodes");
+        decoder.finish().expect("the response has no trailing bytes");
         Some(response)
     }
 
-    /// The next answer, which must be that of the request with this number.
+    /// Reads the next response, which must have correlation id `number`. Panics if the connection closes.
     pub(crate) async fn answer<'a, R: Request<'a>>(&mut self, number: i32, version: i16) -> R::Response<'static> {
-        self.try_answer::<R>(number, version).await.expect("an answer")
+        self.try_answer::<R>(number, version).await.expect("the broker responds")
     }
 
-    /// The next answer's bytes; `None` if the broker has closed the connection.
+    /// Reads the next raw response frame, or `None` if the broker closed the connection.
     pub(crate) async fn receive(&mut self) -> Option<Bytes> {
         loop {
-            if let Some(frame) = next_frame(&mut self.arrived, 1 << 30).expect("a frame") {
+            if let Some(frame) = next_frame(&mut self.arrived, 1 << 30).expect("the frame size is valid") {
                 return Some(frame);
             }
             self.arrived.reserve(4096);

@@ -1,5 +1,5 @@
-//! Requests that name very many things, all different or all the same: each is answered as a small one would be, and
-//! none holds a core for long. What costs the square of the number would take minutes here.
+//! Requests with very large arrays, of distinct or identical elements. Each must be handled like a small request and
+//! must not block a core for long. Quadratic code would take minutes here.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,12 +34,12 @@ use engine::protocol::{ErrorCode, Uuid};
 
 const MANY: usize = 60_000;
 
-/// Names all different, and the same name as often.
+/// Returns a list of distinct names and an equally long list of one repeated name.
 fn many_names() -> [Vec<String>; 2] {
     [(0..MANY).map(|at| format!("name_{at}")).collect(), vec!["one.name".to_owned(); MANY]]
 }
 
-/// Ids all different, and the same id as often.
+/// Returns a list of distinct ids and an equally long list of one repeated id.
 fn many_ids() -> [Vec<Uuid>; 2] {
     let id = |at: usize| Uuid((at as u128 + 1).to_be_bytes());
     [(0..MANY).map(id).collect(), vec![id(1); MANY]]
@@ -49,24 +49,26 @@ fn distinct<T: Ord>(all: &[T]) -> usize {
     all.iter().collect::<BTreeSet<_>>().len()
 }
 
-/// A turn is meant to take a millisecond. To read a request of sixty thousand elements and to write its answer, at one go,
-/// takes up to twenty here; what this finds are loops without a pace that do much for each element.
+/// CPU time limit for one poll. A time slice is meant to last 1 ms, but decoding a request with 60,000 elements and
+/// encoding its response takes up to 20 ms. The limit catches expensive loops that never yield.
 const LONGEST_POLL: Duration = Duration::from_millis(100);
 
-/// As [`ask`], and no task runs for long, whatever it says of itself: so a loop without a pace is seen too.
+/// Like [`run_client`], but also limits the measured CPU time per poll, which catches loops that do not report their
+/// work.
 fn ask_in_turns<F: Future<Output = ()> + 'static>(make: impl FnOnce(Client) -> F + 'static) {
     let poll = ask(make);
     assert!(poll <= LONGEST_POLL, "a task ran for {poll:?}");
 }
 
-/// Has a client ask a broker; no core is held for longer than two turns. Gives the processor time of the longest poll.
+/// Runs a client and asserts that no poll reported more than two time slices of work. Returns the CPU time of the
+/// longest poll.
 fn ask<F: Future<Output = ()> + 'static>(make: impl FnOnce(Client) -> F + 'static) -> Duration {
-    // A share session of sixty thousand partitions wants its memory.
+    // A share session with 60,000 partitions needs a large memory budget.
     let bench = Bench::with_memory(1, 4 << 30, &[]);
     bench.time_polls();
     bench.ask(|io, address| async move { make(Client::connect(&io, address, "test").await).await });
     let turn = bench.longest_turn();
-    assert!(turn <= 2 * TURN, "a core was held for {turn}");
+    assert!(turn <= 2 * TURN, "a task did {turn} units of work without yielding");
     println!("the longest poll took {:?}", bench.longest_poll());
     bench.longest_poll()
 }
@@ -208,7 +210,7 @@ fn share_batch() -> engine::protocol::messages::share_acknowledge::Acknowledgeme
     }
 }
 
-/// A topic of this name with so many partitions.
+/// Creates a topic and asserts success.
 async fn make_topic(client: &mut Client, name: &str, partitions: i32) {
     let topic = CreatableTopic {
         name: name.to_owned().into(),
@@ -220,7 +222,7 @@ async fn make_topic(client: &mut Client, name: &str, partitions: i32) {
     assert_eq!(client.ask(&request, 7).await.topics[0].error_code, 0);
 }
 
-/// As many as a request can make.
+/// The maximum number of partitions that one request can create.
 const PARTITIONS: i32 = 10_000;
 
 #[test]

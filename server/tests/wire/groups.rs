@@ -1,5 +1,5 @@
-//! Group coordinators in the simulated broker: what is told survives power cuts, and whoever waits for a group
-//! holds nobody else up.
+//! Group coordinator tests: acknowledged state survives power loss, and a request that waits for a group does not block
+//! other connections.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use crate::cluster::{Cluster, Layout};
 use crate::connection::{Connection, Lost};
 
 const SHARDS: usize = 2;
-/// How long a client pauses that is told to ask again.
+/// Client back-off after a retriable error.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn layout() -> Layout {
@@ -71,7 +71,7 @@ async fn find_coordinator(connection: &mut Connection) -> Result<(), Lost> {
     Ok(())
 }
 
-/// Commits until it is acknowledged; false if it is refused for now.
+/// Sends one offset commit. Returns false on a retriable error.
 async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Lost> {
     let partition =
         OffsetCommitRequestPartition { committed_offset: offset, committed_metadata: None, ..Default::default() };
@@ -82,7 +82,7 @@ async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Lost> 
     };
     let answer = connection.ask(&request, 8).await?;
     let code = answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
-    let error = ErrorCode::from_code(code).expect("a code of Kafka's");
+    let error = ErrorCode::from_code(code).expect("the error code is a known Kafka code");
     assert!(error == ErrorCode::None || error.retriable(), "{error:?}");
     Ok(error == ErrorCode::None)
 }
@@ -99,24 +99,24 @@ async fn fetch(connection: &mut Connection) -> Result<Option<i64>, Lost> {
     Ok((!loads).then(|| fetched.groups[0].topics[0].partitions[0].committed_offset))
 }
 
-/// What clients know of the committed offset.
+/// The range in which the committed offset must lie.
 #[derive(Default)]
 struct Known {
-    /// The last that was sent.
+    /// The last offset sent in a commit.
     sent: Cell<i64>,
-    /// The greatest that was acknowledged, or that anybody was shown.
+    /// The highest offset acknowledged or fetched.
     told: Cell<i64>,
 }
 
 impl Known {
     fn tell(&self, offset: i64) {
-        assert!(offset >= self.told.get(), "{offset} was told after {}", self.told.get());
+        assert!(offset >= self.told.get(), "the committed offset went back to {offset} from {}", self.told.get());
         assert!(offset <= self.sent.get(), "{offset} was never committed");
         self.told.set(offset);
     }
 }
 
-/// Commits growing offsets until the broker is gone.
+/// Commits increasing offsets until the connection fails.
 async fn commit_on(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> Result<(), Lost> {
     let mut connection = Connection::open(&io, address, 0).await?;
     make_topic(&mut connection).await?;
@@ -131,7 +131,7 @@ async fn commit_on(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> R
     }
 }
 
-/// Looks at what is committed until the broker is gone.
+/// Fetches and checks the committed offset until the connection fails.
 async fn watch(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> Result<(), Lost> {
     let mut connection = Connection::open(&io, address, 0).await?;
     loop {
@@ -139,7 +139,7 @@ async fn watch(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> Resul
         find_coordinator(&mut connection).await?;
         match fetch(&mut connection).await? {
             Some(offset) => {
-                assert!(offset.max(0) >= told, "{offset} is shown after {told} was told");
+                assert!(offset.max(0) >= told, "the committed offset went back to {offset} from {told}");
                 known.tell(offset.max(known.told.get()));
             }
             None => io.sleep(PAUSE).await,
@@ -163,14 +163,14 @@ fn committed_offsets_that_were_told_survive_power_cuts() {
                 let _ = futures_lite::future::zip(committing, watching).await;
             });
             let is_gone = || !cluster.is_running();
-            assert!(cluster.world.run_until(Duration::from_secs(60), is_gone), "the power is cut");
+            assert!(cluster.world.run_until(Duration::from_secs(60), is_gone), "the broker loses power");
             start(&cluster);
         }
         let (address, known) = (cluster.address, known.clone());
         commits += cluster.world.block_on(cluster.clients, move |io| async move {
-            let mut connection = Connection::open(&io, address, 0).await.expect("the broker is there");
+            let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
             loop {
-                match fetch(&mut connection).await.expect("the broker is there") {
+                match fetch(&mut connection).await.expect("the broker responds") {
                     Some(offset) => {
                         known.tell(offset.max(0));
                         return offset;
@@ -180,7 +180,7 @@ fn committed_offsets_that_were_told_survive_power_cuts() {
             }
         });
     }
-    assert!(commits > 1000, "there was something to lose: {commits}");
+    assert!(commits > 1000, "too few commits for a meaningful test: {commits}");
 }
 
 fn join(member_id: &str) -> JoinGroupRequest<'_> {
@@ -209,7 +209,7 @@ fn whoever_waits_for_a_group_holds_nobody_else_up() {
             let named = named.message::<JoinGroupResponse<'_>>();
             assert_eq!(named.error_code, ErrorCode::MemberIdRequired.code());
             let began = io.now();
-            // It waits for other members, and what follows on its connection waits too.
+            // The join waits for other members, and so do later requests on its connection.
             member.send(&join(&named.member_id), 5).await?;
             member.send(&ApiVersionsRequest::default(), 0).await?;
             io.sleep(Duration::from_millis(100)).await;
@@ -236,13 +236,13 @@ fn whoever_waits_for_a_group_holds_nobody_else_up() {
             assert_eq!(synced.message::<SyncGroupResponse<'_>>().assignment, vec![7]);
             Ok::<(), Lost>(())
         };
-        work.await.expect("the broker answers");
+        work.await.expect("the broker responds");
     });
 }
 
 #[test]
 fn a_group_whose_record_is_larger_than_its_topic_takes_is_told_so() {
-    // What `__consumer_offsets` takes by default, 1 048 588 bytes, less what else there is in such a record.
+    // Sizes just below and above the default limit of `__consumer_offsets`, 1,048,588 bytes including record overhead.
     for (metadata, error) in [(1_000_000, ErrorCode::None), (1_050_000, ErrorCode::UnknownServerError)] {
         let cluster = started(7);
         let address = cluster.address;
@@ -261,12 +261,12 @@ fn a_group_whose_record_is_larger_than_its_topic_takes_is_told_so() {
                 assert_eq!(synced.message::<SyncGroupResponse<'_>>().error_code, error.code());
                 Ok::<(), Lost>(())
             };
-            work.await.expect("the broker answers");
+            work.await.expect("the broker responds");
         });
     }
 }
 
-/// The only member of a group of its own: its id and generation.
+/// Joins and syncs as the group's only member. Returns the member id and generation.
 async fn joined(member: &mut Connection) -> Result<(String, i32), Lost> {
     let named = member.ask(&join(""), 5).await?;
     let member_id = named.message::<JoinGroupResponse<'_>>().member_id.to_string();
@@ -285,7 +285,7 @@ async fn joined(member: &mut Connection) -> Result<(String, i32), Lost> {
     Ok((member_id, joined.generation_id))
 }
 
-/// A member's commit; its error.
+/// Commits an offset as the given member and returns the error code.
 async fn commit_as(
     connection: &mut Connection,
     (member, generation): &(String, i32),
@@ -302,7 +302,7 @@ async fn commit_as(
     };
     let answer = connection.ask(&request, 8).await?;
     let code = answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
-    Ok(ErrorCode::from_code(code).expect("a code of Kafka's"))
+    Ok(ErrorCode::from_code(code).expect("the error code is a known Kafka code"))
 }
 
 fn heartbeat_of((member, generation): &(String, i32)) -> HeartbeatRequest<'static> {
@@ -328,8 +328,8 @@ fn a_broker_that_stood_still_hears_its_members_before_it_judges_them() {
         let member = joined(&mut connection).await?;
         Ok::<_, Lost>((connection, member))
     });
-    let (mut connection, member) = member.expect("the broker answers");
-    // A session is ten seconds.
+    let (mut connection, member) = member.expect("the broker responds");
+    // Pause for longer than the 10 s session timeout.
     world.pause(broker, Duration::from_secs(25));
     world.block_on(cluster.clients, move |io| async move {
         for _ in 0..5 {
@@ -340,9 +340,9 @@ fn a_broker_that_stood_still_hears_its_members_before_it_judges_them() {
             let answer = connection.receive(ApiKey::Heartbeat, 4).await.expect("the broker is back");
             assert_eq!(answer.message::<HeartbeatResponse>().error_code, 0);
         }
-        // Who says nothing any more is gone.
+        // A member that stops sending heartbeats still expires.
         io.sleep(Duration::from_secs(12)).await;
-        let code = heartbeat(&mut connection, &member).await.expect("the broker answers");
+        let code = heartbeat(&mut connection, &member).await.expect("the broker responds");
         assert_eq!(code, ErrorCode::UnknownMemberId.code());
     });
 }
@@ -355,8 +355,8 @@ fn a_full_disk_refuses_commits_and_nobody_loses_a_group() {
     let address = cluster.address;
     let step = |what: &'static str, member: (String, i32), last: i64| {
         cluster.world.block_on(cluster.clients, move |io| async move {
-            let mut connection = Connection::open(&io, address, 0).await.expect("the broker is there");
-            steps_of(&io, &mut connection, what, &member, last).await.expect("the broker answers")
+            let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
+            steps_of(&io, &mut connection, what, &member, last).await.expect("the broker responds")
         })
     };
     let member = cluster.world.block_on(cluster.clients, move |io| async move {
@@ -365,11 +365,11 @@ fn a_full_disk_refuses_commits_and_nobody_loses_a_group() {
         find_coordinator(&mut connection).await?;
         joined(&mut connection).await
     });
-    let member = member.expect("the broker answers");
+    let member = member.expect("the broker responds");
     assert_eq!(step("commit", member.clone(), 0), 1);
     cluster.world.fill_disk(cluster.broker, 0);
     let last = step("until refused", member.clone(), 1);
-    // Longer than the session's time.
+    // This phase outlasts the session timeout.
     step("while full", member.clone(), last);
     cluster.world.set_disk_capacity(cluster.broker, 1 << 40);
     assert_eq!(step("until taken", member, last), last + 1);
@@ -377,7 +377,7 @@ fn a_full_disk_refuses_commits_and_nobody_loses_a_group() {
 
 #[test]
 fn groups_commit_after_a_start_on_a_full_disk_whose_journal_holds_much() {
-    // So much is above the last checkpoint that a start wants more memory for it than producers may fill.
+    // Write so much after the last checkpoint that recovery needs more memory than producers are allowed to use.
     const BATCHES: usize = 100;
     let cluster = Cluster::new(5, Faults::none(), layout(), Rc::default());
     let start = || {
@@ -398,17 +398,17 @@ fn groups_commit_after_a_start_on_a_full_disk_whose_journal_holds_much() {
             }
             Ok::<(), Lost>(())
         };
-        work.await.expect("the broker answers");
+        work.await.expect("the broker responds");
     });
     cluster.world.crash(cluster.broker, CrashKind::Kill);
     cluster.world.fill_disk(cluster.broker, 0);
     start();
     cluster.world.block_on(cluster.clients, move |io| async move {
-        // The disk is known to be full by now.
+        // Give the broker time to notice that the disk is full.
         io.sleep(Duration::from_secs(5)).await;
-        let mut connection = Connection::open(&io, address, 0).await.expect("the broker is there");
+        let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
         for offset in 1..100 {
-            assert!(commit(&mut connection, offset).await.expect("the broker answers"), "commit {offset}");
+            assert!(commit(&mut connection, offset).await.expect("the broker responds"), "commit {offset}");
         }
     });
 }
@@ -421,7 +421,8 @@ fn produce() -> ProduceRequest<'static> {
     ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
 }
 
-/// What a member does and sees in each part of the test, having committed `last`; gives what is committed then.
+/// Runs one phase of the full-disk test, starting from committed offset `last`. Returns the committed offset
+/// afterwards.
 async fn steps_of(
     io: &Io,
     connection: &mut Connection,
@@ -436,7 +437,7 @@ async fn steps_of(
                 match commit_as(connection, member, offset).await? {
                     ErrorCode::None => {}
                     error if error.retriable() => return Ok(offset - 1),
-                    error => panic!("a commit is refused with {error:?}"),
+                    error => panic!("a commit was rejected with {error:?}"),
                 }
             }
             panic!("the journal never fills");
@@ -446,8 +447,8 @@ async fn steps_of(
                 io.sleep(Duration::from_millis(500)).await;
                 let began = io.now();
                 assert_eq!(heartbeat(connection, member).await?, 0, "in round {round}");
-                assert_eq!(fetch(connection).await?, Some(last), "what is committed is told");
-                assert!(io.now().since(began) < Duration::from_secs(1), "and soon");
+                assert_eq!(fetch(connection).await?, Some(last), "the committed offset can still be fetched");
+                assert!(io.now().since(began) < Duration::from_secs(1), "heartbeats and offset fetches stay fast on a full disk");
                 let refused = commit_as(connection, member, last + 7).await?;
                 assert!(refused.retriable(), "{refused:?}");
             }
@@ -462,7 +463,7 @@ async fn steps_of(
                 }
                 io.sleep(Duration::from_millis(100)).await;
             }
-            panic!("commits are refused although there is room");
+            panic!("commits are still rejected after space was freed");
         }
     }
 }

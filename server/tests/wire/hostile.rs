@@ -1,5 +1,5 @@
-//! The whole broker in simulation, beside clients that are slow, ask for much, do not read, or are gone: what others
-//! ask meanwhile is answered within a second of virtual time.
+//! Tests with clients that upload slowly, request large responses, stop reading or disconnect. Other clients must still
+//! get responses within one second of virtual time.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -22,9 +22,9 @@ use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, 
 use engine::protocol::{ApiKey, ErrorCode, Records};
 use engine::record::BatchBuilder;
 
-/// The least memory of its two cores.
+/// The minimum memory budget for a two-core broker.
 const MEMORY: u64 = 64 << 20;
-/// Within this, others are answered.
+/// Maximum latency for well-behaved clients.
 const SOON: Duration = Duration::from_secs(1);
 
 fn produce(partition: i32, value_bytes: usize) -> ProduceRequest<'static> {
@@ -36,7 +36,7 @@ fn produce(partition: i32, value_bytes: usize) -> ProduceRequest<'static> {
     ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
 }
 
-/// Produces and asserts that it is soon acknowledged.
+/// Produces one record and asserts that it is acknowledged within `MAX_LATENCY`.
 async fn is_soon_acknowledged(io: &Io, client: &mut Client, partition: i32, value_bytes: usize, who: &str) {
     let began = io.now();
     let response = client.ask(&produce(partition, value_bytes), 12).await;
@@ -45,12 +45,12 @@ async fn is_soon_acknowledged(io: &Io, client: &mut Client, partition: i32, valu
     assert!(took <= SOON, "{who}: {value_bytes} bytes took {took:?}");
 }
 
-/// Announces a Produce of that size, sends it at that rate, and begins anew when it is done or cut off.
+/// Uploads a frame of `size` bytes at the given rate, and starts over when it is done or disconnected.
 async fn upload_slowly(io: Io, address: SocketAddr, size: usize, bytes_per_second: usize) {
     let step = Duration::from_millis(250);
     loop {
         let client = Client::connect(&io, address, "slow").await;
-        let prefix = i32::try_from(size).expect("a frame").to_be_bytes();
+        let prefix = i32::try_from(size).expect("the frame size fits in an i32").to_be_bytes();
         let mut sent = client.try_send(vec![Bytes::copy_from_slice(&prefix)]).await;
         let mut left = size;
         while sent && left > 0 {
@@ -87,11 +87,11 @@ fn requests_are_answered_beside_slow_uploads() {
                 is_soon_acknowledged(&io, &mut new, partition, 500_000, "a new connection").await;
             }
         });
-        assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "room was made, and it is told");
+        assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "slow connections were closed and counted");
     }
 }
 
-/// They came fast, and lack a little for ever.
+/// The uploads arrive quickly but stop just short of their end.
 #[test]
 fn requests_are_answered_beside_uploads_that_stand_still() {
     let bench = Bench::with_memory(1, MEMORY, &[]);
@@ -115,7 +115,7 @@ fn requests_are_answered_beside_uploads_that_stand_still() {
             is_soon_acknowledged(&io, &mut old, round % 8, 500_000, "an old connection").await;
         }
     });
-    assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "room was made, and it is told");
+    assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "stalled connections were closed and counted");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_crowd_that_announces_as_much_as_is_not_large_yet_keeps_no_small_request_wai
         Bench::with_memory(seed, MEMORY, &[]).ask(|io, address| async move {
             let mut old = Client::connect(&io, address, "old").await;
             old.make_topic("t", 8).await;
-            // Far more than there is memory for, if what is announced were reserved.
+            // Reserving the announced sizes would far exceed the memory budget.
             for number in 0..200 {
                 let rate = 1_000 + 120 * number;
                 io.spawn(Class::Foreground, upload_slowly(io.clone(), address, LARGE_REQUEST, rate));
@@ -167,8 +167,8 @@ fn who_is_not_slow_is_served_however_many_there_are() {
     }
 }
 
-/// Asks for so many topics, none of which is there, and reads nothing of the answer before a while has passed. If it is cut
-/// off meanwhile it asks again, and reads at once.
+/// Requests metadata for 10,000 unknown topics and waits 20 s before reading. If disconnected, retries and reads
+/// immediately.
 async fn ask_much_and_read_late(io: Io, address: SocketAddr, answered: Rc<Cell<usize>>) {
     const NAMES: usize = 10_000;
     let topic = |number| MetadataRequestTopic { name: Some(format!("{number:0150}").into()), ..Default::default() };
@@ -203,20 +203,20 @@ fn large_answers_that_are_not_read_hold_up_nobody_else() {
         for round in 0..30 {
             io.sleep(Duration::from_millis(500)).await;
             is_soon_acknowledged(&io, &mut old, round % 8, 100, "an old connection").await;
-            // This one needs the memory that their requests hold.
+            // This request needs memory that the slow clients' requests hold.
             let began = io.now();
             old.ask(&produce(round % 8, 500_000), 12).await;
-            assert!(io.now().since(began) < Duration::from_secs(5), "it has waited for them");
+            assert!(io.now().since(began) < Duration::from_secs(5), "the large produce waited for the slow clients");
         }
         let deadline = io.now() + Duration::from_secs(60);
         while answered.get() < CLIENTS {
-            assert!(io.now() < deadline, "{} are answered", answered.get());
+            assert!(io.now() < deadline, "only {} clients got a response", answered.get());
             io.sleep(Duration::from_millis(100)).await;
         }
     });
 }
 
-/// A read of all partitions of `t`, from these offsets on.
+/// Builds a Fetch for all partitions of topic `t` from the given offsets.
 fn read_all(offsets: &[i64], max_wait_ms: i32) -> FetchRequest<'static> {
     let partition = |(partition, fetch_offset): (i32, &i64)| FetchPartition {
         partition,
@@ -229,7 +229,7 @@ fn read_all(offsets: &[i64], max_wait_ms: i32) -> FetchRequest<'static> {
     FetchRequest { max_wait_ms, min_bytes: 1, max_bytes: 50 << 20, topics: vec![topic], ..Default::default() }
 }
 
-/// What was read for them would be in nobody's account, once they are gone.
+/// Data read for a disconnected client would not be charged to any memory budget.
 #[test]
 fn for_readers_that_leave_while_they_wait_for_memory_nothing_is_read() {
     const READERS: usize = 300;
@@ -251,7 +251,7 @@ fn for_readers_that_leave_while_they_wait_for_memory_nothing_is_read() {
             readers.push(Client::connect(&io, address, "reader").await);
         }
         for reader in &mut readers {
-            // There is less than they want.
+            // `min_bytes` exceeds the available data.
             let request = FetchRequest { min_bytes: 1 << 20, ..read_all(&[0; 8], 60_000) };
             let frame = reader.frame(&request, 12);
             reader.send(frame).await;
@@ -280,7 +280,7 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
             assert_eq!(written.responses[0].partition_responses[0].error_code, 0);
         }
         let mut offsets = [0; PARTITIONS];
-        // Connections are dealt to the cores in turn.
+        // Connections are assigned to cores round-robin.
         let mut unread = Vec::new();
         for _ in 0..6 {
             let mut client = Client::connect(&io, address, "unread").await;
@@ -288,7 +288,7 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
             client.send(frame).await;
             unread.push(client);
         }
-        // What is there is given bit by bit.
+        // The available records may arrive over several fetches.
         let mut reader = Client::connect(&io, address, "reader").await;
         while offsets != [1; PARTITIONS] {
             let began = io.now();
@@ -297,7 +297,7 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
             let given = answer.responses[0].partitions.iter().filter(|partition| has_records(partition));
             let before = offsets;
             given.for_each(|partition| offsets[partition.partition_index as usize] += 1);
-            assert!(offsets != before, "nothing came, and there is something in each");
+            assert!(offsets != before, "the fetch was empty although records are available");
         }
         for partition in 0..PARTITIONS {
             let began = io.now();
@@ -306,14 +306,15 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
             io.sleep(Duration::from_millis(100)).await;
             writer.ask(&produce(partition as i32, 100), 12).await;
             let answer = reader.answer::<FetchRequest<'_>>(reader.sent, 12).await;
-            assert!(answer.responses[0].partitions.iter().any(has_records), "partition {partition}: nothing came");
+            assert!(answer.responses[0].partitions.iter().any(has_records), "partition {partition}: the fetch was empty");
             assert!(io.now().since(began) < SOON, "partition {partition}");
             offsets[partition] += 1;
         }
     });
 }
 
-/// Clients send `first`, and three reads of much behind it; they take what comes. Another reader is to get records soon.
+/// Several clients pipeline `first` and three large fetches, and read all responses. Another consumer must still get
+/// records. `closed` validates the number of connections closed as slow.
 fn a_reader_is_served_beside_answers_behind(first: FetchRequest<'static>, cut: impl Fn(u64) -> bool) {
     let bench = Bench::with_memory(1, MEMORY, &[]);
     bench.ask(|io, address| async move {
@@ -333,10 +334,10 @@ fn a_reader_is_served_beside_answers_behind(first: FetchRequest<'static>, cut: i
         }
         io.sleep(Duration::from_millis(500)).await;
         let answer = reader.ask(&read_all(&[0; 9], 20_000), 12).await;
-        assert!(answer.responses[0].partitions.iter().any(has_records), "nothing came");
+        assert!(answer.responses[0].partitions.iter().any(has_records), "the fetch was empty");
     });
     let slow = bench.figure(|core| core.refusals.slow.get());
-    assert!(cut(slow), "{slow} are cut off");
+    assert!(cut(slow), "{slow} connections were closed as slow");
 }
 
 #[test]
@@ -352,7 +353,7 @@ fn an_answer_does_not_wait_for_the_memory_of_those_behind_it() {
     a_reader_is_served_beside_answers_behind(long, |cut| cut == 0);
 }
 
-/// A member of a group that waits for others.
+/// Builds a JoinGroup request that will wait for other members.
 fn join(group: usize) -> JoinGroupRequest<'static> {
     let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![1].into() };
     JoinGroupRequest {
@@ -365,7 +366,7 @@ fn join(group: usize) -> JoinGroupRequest<'static> {
     }
 }
 
-/// A read of what never comes.
+/// Builds a Fetch that waits indefinitely on an empty partition.
 fn wait_for_news() -> FetchRequest<'static> {
     let partition = FetchPartition { partition_max_bytes: 1000, ..Default::default() };
     let topic = FetchTopic { topic: "t".into(), partitions: vec![partition], ..Default::default() };
@@ -376,7 +377,7 @@ fn wait_for_news() -> FetchRequest<'static> {
 fn who_waits_for_others_and_is_gone_keeps_no_connection() {
     const CONNECTIONS: usize = 9;
     let configs = [("max.connections", "9"), ("group.initial.rebalance.delay.ms", "240000")];
-    // Whether more requests follow the one that waits, which are not read before it is answered.
+    // Number of requests pipelined after the waiting one. The broker does not read them until it has responded.
     for more in [0, 6] {
         Bench::new(1, &configs).ask(|io, address| async move {
             let mut old = Client::connect(&io, address, "old").await;
@@ -436,7 +437,7 @@ fn an_answer_that_was_made_twice_for_want_of_memory_is_counted_once() {
     let bench = Bench::with_memory(1, MEMORY, &[]);
     let bytes = bench.ask(|io, address| async move {
         let mut old = Client::connect(&io, address, "old").await;
-        // There is memory for hardly more.
+        // Nearly as many partitions as the memory budget allows.
         old.make_topic("t", 3_900).await;
         let all = MetadataRequest { topics: None, ..Default::default() };
         let mut clients = Vec::new();
@@ -449,7 +450,7 @@ fn an_answer_that_was_made_twice_for_want_of_memory_is_counted_once() {
         io.sleep(Duration::from_secs(1)).await;
         let mut bytes = 0;
         for client in &mut clients {
-            bytes += client.receive().await.expect("an answer").len() + 4;
+            bytes += client.receive().await.expect("the broker responds").len() + 4;
         }
         bytes as u64
     });
@@ -492,7 +493,7 @@ fn an_error_that_quotes_much_is_told_in_short() {
     });
 }
 
-/// Whoever hangs up while it waits for memory leaves its place to others.
+/// A client that disconnects while waiting for memory must stop counting against `max.connections`.
 #[test]
 fn clients_that_hang_up_while_they_wait_for_memory_keep_nobody_out() {
     let bench = Bench::with_memory(1, MEMORY, &[("max.connections", "100")]);
@@ -515,21 +516,21 @@ fn clients_that_hang_up_while_they_wait_for_memory_keep_nobody_out() {
         io.sleep(Duration::from_millis(50)).await;
         let began = io.now();
         Client::connect(&io, address, "new").await.make_topic("t", 1).await;
-        // Those that stand still are cut later.
+        // The limit is shorter than the time after which stalled uploads are closed.
         let took = io.now().since(began);
         assert!(took < Duration::from_millis(700), "a new client waits for {took:?}");
     });
 }
 
-/// Over a line of two megabits each.
+/// Each producer uploads at 2 Mbit/s.
 #[test]
 fn slow_producers_use_the_memory_that_they_have_and_are_all_served() {
-    // By chance some are cut off, and begin again.
+    // Average over several seeds, because some producers are disconnected and start over.
     let took: Duration = (1..=4).map(serve_slow_producers).sum();
     assert!(took / 4 < Duration::from_secs(30), "{took:?}");
 }
 
-/// How long it takes to serve so many.
+/// Returns the time needed to serve 120 slow producers.
 fn serve_slow_producers(seed: u64) -> Duration {
     const CLIENTS: usize = 120;
     let bench = Bench::with_memory(seed, MEMORY, &[]);
@@ -546,13 +547,13 @@ fn serve_slow_producers(seed: u64) -> Duration {
         }
         while served.get() < CLIENTS {
             io.sleep(Duration::from_millis(100)).await;
-            assert!(io.now().since(began) < Duration::from_mins(10), "{} are served", served.get());
+            assert!(io.now().since(began) < Duration::from_mins(10), "only {} producers were served", served.get());
         }
         io.now().since(began)
     })
 }
 
-/// Whether it is acknowledged, and not cut off before.
+/// Uploads one Produce request slowly. Returns false if the broker closed the connection before responding.
 async fn produce_slowly(io: &Io, address: SocketAddr, partition: i32) -> bool {
     let mut client = Client::connect(io, address, "slow").await;
     let frame = client.frame(&produce(partition, 400_000), 12).concat();
@@ -565,7 +566,7 @@ async fn produce_slowly(io: &Io, address: SocketAddr, partition: i32) -> bool {
     client.receive().await.is_some()
 }
 
-/// One whose topic was deleted would ask again and again without a pause.
+/// Otherwise a consumer with one deleted topic would fetch in a busy loop.
 #[test]
 fn a_reader_of_a_topic_that_is_gone_waits_for_news_of_the_others() {
     Bench::new(1, &[]).ask(|io, address| async move {
@@ -588,6 +589,6 @@ fn a_reader_of_a_topic_that_is_gone_waits_for_news_of_the_others() {
         request.topics.pop();
         let began = io.now();
         client.ask(&request, 12).await;
-        assert!(io.now().since(began) < SOON, "there is nothing to wait for");
+        assert!(io.now().since(began) < SOON, "a fetch of only unknown topics returns immediately");
     });
 }

@@ -1,5 +1,5 @@
-//! The whole broker in simulation, asked over connections as clients would: what is answered, in which order, what
-//! survives a loss of power, and whom a client that is a nuisance holds up.
+//! Protocol-level tests against a simulated broker: response contents and order, durability across power loss, and
+//! isolation from misbehaving clients.
 
 mod admin;
 mod bench;

@@ -1,5 +1,5 @@
-//! The whole broker in simulation, asked over connections as a client would: what may overlap, what must not,
-//! in which order answers leave, and what closes a connection.
+//! Tests of request pipelining: which requests may overlap, the order of responses, and the errors that close a
+//! connection.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -46,23 +46,23 @@ fn fetch(name: &str, partitions: i32, offset: i64, max_wait_ms: i32) -> FetchReq
     FetchRequest { max_wait_ms, min_bytes: 1, max_bytes: 1 << 20, topics: vec![topic], ..Default::default() }
 }
 
-/// (error, base offset) of the next answer, that of the Produce with this number.
+/// Reads the Produce response with correlation id `number` and returns (error code, base offset).
 async fn acknowledged(client: &mut Client, number: i32) -> (i16, i64) {
     let response = client.answer::<ProduceRequest<'_>>(number, 12).await;
     let partition = &response.responses[0].partition_responses[0];
     (partition.error_code, partition.base_offset)
 }
 
-/// (partition, records) of the next answer, that of the Fetch with this number.
+/// Reads the Fetch response with correlation id `number` and returns (partition, record count) pairs.
 async fn fetched(client: &mut Client, number: i32) -> Vec<(i32, i64)> {
     let response = client.answer::<FetchRequest<'_>>(number, 12).await;
     assert_eq!(response.error_code, 0);
     let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
     let count = |partition: &PartitionData<'_>| {
         assert_eq!(partition.error_code, 0);
-        let records = partition.records.as_ref().expect("records");
+        let records = partition.records.as_ref().expect("the records field is not null");
         let bytes: Vec<u8> = records.slices().flatten().copied().collect();
-        let count: i64 = batches(&bytes).map(|batch| i64::from(batch.expect("whole batches").record_count())).sum();
+        let count: i64 = batches(&bytes).map(|batch| i64::from(batch.expect("the batch is complete").record_count())).sum();
         (partition.partition_index, count)
     };
     partitions.map(count).collect()
@@ -88,7 +88,7 @@ fn pipelined_requests_are_answered_in_order_and_see_what_came_before() {
             assert_eq!(known.brokers[0].port, i32::from(PORT));
             for i in 0..12 {
                 let answer = acknowledged(&mut client, 3 + i).await;
-                assert_eq!(answer, (0, i64::from(i / 3)), "each partition takes its batches in order");
+                assert_eq!(answer, (0, i64::from(i / 3)), "each partition appends its batches in order");
             }
             let records = fetched(&mut client, 15).await;
             assert_eq!(records, [(0, 4), (1, 4), (2, 4)]);
@@ -114,7 +114,7 @@ fn a_topic_that_is_named_twice_is_answered_once() {
     });
 }
 
-/// Of what a bound has cut there is more than the reader may have at once: to wait for it makes it no more.
+/// Checks that a fetch capped by a size limit returns immediately, even below `min_bytes`: waiting could not add data.
 fn a_backlog_is_given_at_once(partitions: i32, max_bytes: i32) {
     Bench::new(1, &[]).ask(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
@@ -126,17 +126,17 @@ fn a_backlog_is_given_at_once(partitions: i32, max_bytes: i32) {
         let request = FetchRequest { min_bytes: 1 << 20, max_bytes, ..fetch("t", partitions, 0, 10_000) };
         let answer = client.ask(&request, 12).await;
         assert!(answer.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
-        assert!(io.now().since(began) < Duration::from_secs(1), "it has waited");
+        assert!(io.now().since(began) < Duration::from_secs(1), "the fetch waited despite a backlog");
     });
 }
 
-/// Whole batches rarely come to the very bytes that a reader wants.
+/// Whole batches rarely add up to exactly the requested size.
 #[test]
 fn a_fetch_that_its_own_bound_has_cut_does_not_wait_for_more() {
     a_backlog_is_given_at_once(1, 1 << 20);
 }
 
-/// Of many partitions a reader may want more than there is memory for.
+/// With many partitions, a fetch can request more than the memory budget allows.
 #[test]
 fn a_fetch_that_a_lack_of_memory_has_cut_does_not_wait_for_more() {
     a_backlog_is_given_at_once(60, 50 << 20);
@@ -150,7 +150,7 @@ fn a_fetch_waits_for_records_and_holds_up_what_follows() {
         let mut writer = Client::connect(&io, address, "test").await;
         writer.make_topic("t", 2).await;
 
-        // Nothing comes: the fetch waits its time, and the request after it waits too.
+        // No records arrive: the fetch waits for `max_wait_ms`, and so does the next request.
         let began = io.now();
         let mut both = reader.frame(&fetch("t", 2, 0, 500), 12);
         both.extend(reader.frame(&ApiVersionsRequest::default(), 0));
@@ -159,7 +159,7 @@ fn a_fetch_waits_for_records_and_holds_up_what_follows() {
         assert!(io.now().since(began) >= Duration::from_millis(500));
         reader.answer::<ApiVersionsRequest<'_>>(2, 0).await;
 
-        // Something comes: the fetch ends long before its time.
+        // A record arrives: the fetch completes early.
         let began = io.now();
         let request = reader.frame(&fetch("t", 2, 0, 600_000), 12);
         reader.send(request).await;
@@ -193,8 +193,8 @@ fn without_acks_there_is_no_answer_and_an_error_closes_after_earlier_answers() {
 fn what_is_not_served_closes_the_connection_but_api_versions_answers() {
     let bench = Bench::new(3, &[]);
     bench.ask(|io, address| async move {
-        // (what is sent, the answer): an unknown key, an unknown version, a frame too large, and ApiVersions
-        // of a version to come, whose golden answer is Kafka's.
+        // (request bytes, expected response): an unknown API key, an unsupported version, an oversized frame, a
+        // truncated header, and a future ApiVersions version, which must get Kafka's exact response.
         let golden: &[u8] = &[0, 0, 0, 9, 0, 35, 0, 0, 0, 1, 0, 18, 0, 0, 0, 4];
         let cases: [(&[u8], Option<&[u8]>); 5] = [
             (&[0, 0, 0, 11, 3, 231, 0, 0, 0, 0, 0, 9, 0, 1, b'p'], None),
@@ -255,7 +255,7 @@ fn what_was_acknowledged_is_there_after_a_stop() {
     });
 }
 
-/// A deletion is answered when the names are free; its files go after it, or at the next start if that is cut off.
+/// DeleteTopics responds once the names are free. The files are removed afterwards, or at the next start after a crash.
 #[test]
 fn a_deletion_does_not_wait_for_its_files() {
     const PARTITIONS: i32 = 20;
@@ -272,21 +272,21 @@ fn a_deletion_does_not_wait_for_its_files() {
                     let frame = client.frame(&produce("t", -1, partition, &value), 12);
                     client.send(frame).await;
                     let number = client.sent;
-                    assert_eq!(acknowledged(&mut client, number).await, (0, 0), "the name begins anew");
+                    assert_eq!(acknowledged(&mut client, number).await, (0, 0), "a new topic starts at offset 0");
                 }
-                // So much is drained at once.
+                // Batches this large are drained to segments promptly.
                 io.sleep(Duration::from_secs(5)).await;
                 let delete =
                     DeleteTopicsRequest { topic_names: vec!["t".into()], timeout_ms: 1000, ..Default::default() };
                 assert_eq!(client.ask(&delete, 4).await.responses[0].error_code, 0);
             });
-            assert!(doomed() > 0, "seed {seed}: it was answered before all files were gone");
-            // The files go while the broker lives, or at the start after a crash.
+            assert!(doomed() > 0, "seed {seed}: the response should precede the removal of the files");
+            // The files are removed in the background, or at startup after a crash.
             match round {
                 0 => bench.run_for(Duration::from_secs(5)),
                 _ => bench.lose_power(),
             }
-            assert_eq!(doomed(), 0, "seed {seed}: they go");
+            assert_eq!(doomed(), 0, "seed {seed}: the deleted topic's files are removed");
         }
     }
 }
@@ -300,7 +300,7 @@ fn produce_as(producer_id: i64, sequence: i32) -> ProduceRequest<'static> {
     ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
 }
 
-/// The answers to one batch each of these producers.
+/// Produces one batch per producer id and asserts consecutive offsets from `base_offset`.
 async fn crowd(client: &mut Client, ids: std::ops::Range<i64>, base_offset: i64) {
     let ids: Vec<i64> = ids.collect();
     let mut offset = base_offset;
@@ -326,7 +326,7 @@ fn a_producer_is_known_however_many_others_there_are_and_after_a_start() {
                 let request = client.frame(&produce_as(id, 0), 12);
                 client.send(request).await;
                 let number = client.sent;
-                assert_eq!(acknowledged(&mut client, number).await, (0, offset), "the batch is there already");
+                assert_eq!(acknowledged(&mut client, number).await, (0, offset), "a duplicate batch returns its original offset");
             }
         });
     };
@@ -354,7 +354,7 @@ fn producers_beyond_what_the_memory_holds_are_forgotten_and_nothing_grows() {
                 client.make_topic("t", 1).await;
             }
             crowd(&mut client, 10_000 * round..10_000 * (round + 1), 10_000 * round).await;
-            // The newest is known.
+            // The newest producer must not have been evicted.
             let request = client.frame(&produce_as(10_000 * (round + 1) - 1, 0), 12);
             client.send(request).await;
             let number = client.sent;
@@ -362,12 +362,12 @@ fn producers_beyond_what_the_memory_holds_are_forgotten_and_nothing_grows() {
         });
         bench.restart();
         let checkpoints = bench.size("-a");
-        assert!(round == 0 || checkpoints < size + (64 << 10), "from {size} to {checkpoints} bytes");
+        assert!(round == 0 || checkpoints < size + (64 << 10), "the checkpoints grew from {size} to {checkpoints} bytes");
         size = size.max(checkpoints);
     }
 }
 
-/// One batch with this time.
+/// Builds a Produce request with one record that has the given timestamp.
 fn produce_at(timestamp: i64) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();
     batch.append(timestamp, None, Some(&[7; 8_000]), &[]);
@@ -382,7 +382,7 @@ fn a_reader_of_a_topic_that_is_being_deleted_is_told_so_and_not_of_damage() {
     const SEGMENTS: i64 = 40;
     let mut told = BTreeMap::new();
     for seed in 0..8 {
-        // With so little memory what was written is read from the disk.
+        // With so little memory, fetches read from disk.
         let codes = Bench::with_memory(seed, 64 << 10, &[]).ask(|io, address| async move {
             let mut owner = Client::connect(&io, address, "owner").await;
             let config = CreatableTopicConfig { name: "segment.ms".into(), value: Some("20".into()) };
@@ -411,12 +411,12 @@ fn a_reader_of_a_topic_that_is_being_deleted_is_told_so_and_not_of_damage() {
             io.sleep(Duration::from_secs(5)).await;
             codes.take()
         });
-        assert_eq!(codes.len() as i64, SEGMENTS, "each reader has its answer");
+        assert_eq!(codes.len() as i64, SEGMENTS, "every reader got a response");
         codes.into_iter().for_each(|code| *told.entry(code).or_insert(0) += 1);
     }
     let gone = ErrorCode::UnknownTopicOrPartition.code();
     let may_be = [0, gone, ErrorCode::NotLeaderOrFollower.code()];
     assert!(told.keys().all(|code| may_be.contains(code)), "{told:?}");
     let both = told.contains_key(&0) && told.contains_key(&gone);
-    assert!(both, "some were before the deletion and some after it: {told:?}");
+    assert!(both, "expected fetches both before and after the deletion: {told:?}");
 }

@@ -1,5 +1,4 @@
-//! Share groups of a broker in simulation: what members are given, what becomes of what they acknowledge, and what
-//! a loss of power leaves of it.
+//! Share group tests on a simulated broker: record delivery, acknowledgements and durability across power loss.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -51,7 +50,7 @@ async fn enable(client: &mut Client) {
     assert_eq!(client.ask(&feature("share.version", 1, 1), 2).await.error_code, 0);
 }
 
-/// Makes the topic that groups are kept in.
+/// Sends FindCoordinator, which creates `__consumer_offsets`.
 async fn find_coordinator(client: &mut Client) {
     let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
     assert_eq!(client.ask(&request, 4).await.coordinators[0].error_code, 0);
@@ -94,10 +93,10 @@ async fn produce(client: &mut Client, topic: &str, partition: i32, records: usiz
     append(client, topic, partition, batch(records).finish(), false).await;
 }
 
-/// Partition, first offset, last offset, deliveries.
+/// Acquired records: (partition, first offset, last offset, delivery count).
 type Run = (i32, i64, i64, i16);
 
-/// A member over a connection of its own.
+/// A share group member with its own connection.
 struct Member {
     client: Client,
     io: Io,
@@ -125,7 +124,7 @@ impl Member {
         panic!("the member gets no partitions");
     }
 
-    /// Says that it lives; gives the number of its partitions if it is told.
+    /// Sends a heartbeat. Returns the number of assigned partitions, or 0 if the response has no assignment.
     async fn heartbeat(&mut self) -> usize {
         let request = ShareGroupHeartbeatRequest {
             group_id: "g".into(),
@@ -135,7 +134,7 @@ impl Member {
             subscribed_topic_names: (self.epoch == 0).then(|| vec!["t".into()]),
         };
         let answer = self.client.ask(&request, 1).await;
-        let error = E::from_code(answer.error_code).expect("a code of Kafka's");
+        let error = E::from_code(answer.error_code).expect("the error code is a known Kafka code");
         assert!(error == E::None || error.retriable(), "{error:?} {:?}", answer.error_message);
         if error != E::None {
             return 0;
@@ -177,14 +176,14 @@ impl Member {
     async fn ask_fetch(&mut self, request: ShareFetchRequest<'static>) -> Result<Vec<Run>, E> {
         let answer = self.client.ask(&request, 1).await;
         if answer.error_code != 0 {
-            return Err(E::from_code(answer.error_code).expect("a code of Kafka's"));
+            return Err(E::from_code(answer.error_code).expect("the error code is a known Kafka code"));
         }
         if self.session >= 0 {
             self.session += 1;
         }
         let mut runs = Vec::new();
         for part in answer.responses.iter().flat_map(|topic| &topic.partitions) {
-            let error = E::from_code(part.error_code).expect("a code of Kafka's");
+            let error = E::from_code(part.error_code).expect("the error code is a known Kafka code");
             assert!(error == E::None || error.retriable(), "{error:?}");
             assert_eq!(part.acknowledge_error_code, 0);
             assert_eq!(part.records.is_empty(), part.acquired_records.is_empty());
@@ -196,10 +195,10 @@ impl Member {
         Ok(runs)
     }
 
-    /// Fetches from what it fetches from already, and from these.
+    /// Adds `partitions` to the share session and fetches from all partitions in it.
     async fn fetch(&mut self, partitions: &[i32], max_wait_ms: i32) -> Vec<Run> {
         let request = self.fetch_request(partitions, max_wait_ms);
-        self.ask_fetch(request).await.expect("the session is right")
+        self.ask_fetch(request).await.expect("the share session is valid")
     }
 
     async fn acknowledge(&mut self, partition: i32, first: i64, last: i64, kinds: &[i8]) -> E {
@@ -222,10 +221,10 @@ impl Member {
         let answer = self.client.ask(&request, 1).await;
         assert_eq!(answer.error_code, 0);
         self.session += 1;
-        E::from_code(answer.responses[0].partitions[0].error_code).expect("a code of Kafka's")
+        E::from_code(answer.responses[0].partitions[0].error_code).expect("the error code is a known Kafka code")
     }
 
-    /// Fetches until it has got so many records.
+    /// Fetches until at least `records` records are acquired, and returns the sorted ranges.
     async fn fetch_all(&mut self, partitions: &[i32], records: i64) -> Vec<Run> {
         let mut runs = self.fetch(partitions, 500).await;
         for _ in 0..100 {
@@ -236,18 +235,19 @@ impl Member {
             runs.extend(self.fetch(&[], 500).await);
             self.io.sleep(Duration::from_millis(10)).await;
         }
-        panic!("only {runs:?} come");
+        panic!("too few records were acquired: {runs:?}");
     }
 }
 
 const EARLIEST: (&str, &str) = ("share.auto.offset.reset", "earliest");
 
-/// A broker with share groups, and a topic of so many partitions with so many records each.
+/// Starts a broker with share groups enabled, the given group `settings`, and a topic with `records` records per
+/// partition.
 fn bench(seed: u64, partitions: i32, records: usize, settings: &'static [(&str, &str)]) -> (Bench, Uuid) {
     bench_with(seed, partitions, records, settings, &[])
 }
 
-/// The same with these settings of the broker.
+/// Like `broker`, with additional broker `configs`.
 fn bench_with(
     seed: u64,
     partitions: i32,
@@ -308,10 +308,10 @@ fn there_are_no_share_groups_before_they_are_finalised() {
             refused = client.ask(&invalid, 1).await;
         }
         assert_eq!(refused.error_code, E::InvalidRequest.code());
-        // The share coordinators are told of the topic first; here there is none.
+        // Partitions are assigned only once their share state is initialized, and this topic does not exist.
         let joined = client.ask(&heartbeat, 1).await;
         assert_eq!((joined.error_code, joined.member_epoch), (0, 1));
-        assert!(joined.assignment.expect("an answer to a join has one").topic_partitions.is_empty());
+        assert!(joined.assignment.expect("a join response has an assignment").topic_partitions.is_empty());
     });
 }
 
@@ -330,7 +330,7 @@ fn what_is_acknowledged_is_so_after_a_loss_of_power_and_the_rest_comes_again() {
         });
         bench.lose_power();
         bench.ask(move |io, address| async move {
-            // The group remembers its member, and this one is another.
+            // The group still has the old member; join as a new one.
             let mut member = Member::join(&io, address, 2, topic).await;
             let again = member.fetch_all(&[0, 1], 12).await;
             assert_eq!(again, [(0, 5, 5, 2), (0, 8, 9, 1), (1, 0, 2, 1), (1, 4, 9, 1)], "seed {seed}");
@@ -347,7 +347,7 @@ fn the_recorded_states_stay_short_and_lose_nothing_over_losses_of_power() {
         ("share.coordinator.snapshot.update.records.per.snapshot", "5"),
     ];
     let (bench, topic) = bench_with(21, 2, 60, &[EARLIEST, ("share.session.timeout.ms", "45000")], &configs);
-    // Partition 1 is begun and then left alone.
+    // Partition 1 is initialized and then stays idle.
     for round in 0..3 {
         bench.ask(move |io, address| async move {
             let mut member = Member::join(&io, address, round, topic).await;
@@ -369,18 +369,18 @@ fn the_recorded_states_stay_short_and_lose_nothing_over_losses_of_power() {
         let mut member = Member::join(&io, address, 9, topic).await;
         assert_eq!(member.fetch_all(&[0, 1], 60).await, [(1, 0, 59, 1)]);
         member.leave().await;
-        // Those of before end by their sessions.
+        // Wait for the sessions of the earlier members to expire.
         io.sleep(Duration::from_secs(50)).await;
         let mut client = Client::connect(&io, address, "c").await;
         let remove = DeleteGroupsRequest { groups_names: vec!["g".into()] };
         assert_eq!(client.ask(&remove, 2).await.results[0].error_code, 0);
         io.sleep(Duration::from_secs(11)).await;
         let (start, end) = bounds(&mut client, "__share_group_state").await;
-        assert_eq!(start, end, "nothing is left of a group that is gone");
+        assert_eq!(start, end, "a deleted group leaves no share state");
     });
 }
 
-/// The first offset of a topic's only partition, and its end.
+/// Returns the start and end offsets of a topic's partition 0.
 async fn bounds(client: &mut Client, name: &'static str) -> (i64, i64) {
     let mut offsets = Vec::new();
     for timestamp in [-2, -1] {
@@ -401,7 +401,7 @@ fn members_share_a_partition_and_a_lost_connection_gives_all_back() {
         let mut second = Member::join(&io, address, 2, topic).await;
         produce(&mut producer, "t", 0, 5).await;
         assert_eq!(first.fetch_all(&[0], 5).await, [(0, 0, 4, 1)]);
-        // A waiting fetch is answered when there is something, and not before.
+        // A waiting fetch completes when records arrive, and not before.
         let began = io.now();
         let waiting = second.fetch(&[0], 10_000);
         let producing = async {
@@ -412,9 +412,9 @@ fn members_share_a_partition_and_a_lost_connection_gives_all_back() {
         assert_eq!(got, [(0, 5, 9, 1)]);
         let waited = io.now().since(began);
         assert!(waited >= Duration::from_secs(2) && waited < Duration::from_secs(5), "{waited:?}");
-        assert_eq!(second.acknowledge(0, 0, 4, &[ACCEPT]).await, E::InvalidRecordState, "they are the other's");
+        assert_eq!(second.acknowledge(0, 0, 4, &[ACCEPT]).await, E::InvalidRecordState, "the records are locked by the other member");
         drop(first);
-        // As if the first had never had them.
+        // The released records return with an unchanged delivery count.
         assert_eq!(second.fetch_all(&[], 5).await, [(0, 0, 4, 1)]);
         assert_eq!(second.acknowledge(0, 0, 9, &[ACCEPT]).await, E::None);
         assert_eq!(second.fetch(&[], 0).await, []);
@@ -435,7 +435,7 @@ fn who_wants_more_than_there_is_waits_and_gets_it_at_the_deadline() {
         assert_eq!(member.ask_fetch(request).await, Ok(vec![(0, 0, 4, 1)]));
         let waited = io.now().since(began);
         assert!(waited >= Duration::from_secs(3) && waited < Duration::from_secs(4), "{waited:?}");
-        // What comes meanwhile may be enough.
+        // Records that arrive during the wait can satisfy `min_bytes`.
         produce(&mut producer, "t", 0, 5).await;
         let began = io.now();
         let request = patient(&member, 5_000);
@@ -444,7 +444,7 @@ fn who_wants_more_than_there_is_waits_and_gets_it_at_the_deadline() {
             produce(&mut producer, "t", 0, 1_000).await;
         };
         let (got, ()) = futures_lite::future::zip(member.ask_fetch(request), producing).await;
-        assert_eq!(got.expect("the session is right").first().map(|run| run.1), Some(5));
+        assert_eq!(got.expect("the share session is valid").first().map(|run| run.1), Some(5));
         assert!(io.now().since(began) < Duration::from_secs(2));
     });
 }
@@ -463,11 +463,11 @@ fn sessions_have_epochs_and_end_with_what_they_hold() {
         assert_eq!(member.ask_fetch(repeated).await, Err(E::InvalidShareSessionEpoch));
         let nobody = ShareFetchRequest { member_id: Some("nobody".into()), ..early.clone() };
         assert_eq!(member.ask_fetch(nobody).await, Err(E::UnknownServerError));
-        // Some clients write their 16 bytes in base64's standard alphabet.
+        // Some clients encode their 16-byte member id in the standard base64 alphabet.
         for id in ["+/+/+/+/+/+/+/+/+/+/+w", "////////////////////+A=="] {
             let member_id = Some(id.into());
             let other = ShareFetchRequest { member_id, share_session_epoch: 0, topics: Vec::new(), ..early.clone() };
-            assert!(member.ask_fetch(other).await.is_ok(), "{id} is as good as another");
+            assert!(member.ask_fetch(other).await.is_ok(), "member id {id} is accepted");
             let acknowledge = ShareAcknowledgeRequest {
                 group_id: Some("g".into()),
                 member_id: Some(id.into()),
@@ -476,7 +476,7 @@ fn sessions_have_epochs_and_end_with_what_they_hold() {
             };
             assert_eq!(member.client.ask(&acknowledge, 1).await.error_code, 0, "{id} has a session");
         }
-        // The last request acknowledges some of what the member has; the rest is free again.
+        // The final request acknowledges some acquired records; the rest are released.
         let mut last = ShareFetchRequest { share_session_epoch: -1, ..early };
         last.topics[0].partitions[0].acknowledgement_batches = vec![share_fetch::AcknowledgementBatch {
             first_offset: 0,
@@ -486,7 +486,7 @@ fn sessions_have_epochs_and_end_with_what_they_hold() {
         assert_eq!(member.ask_fetch(last.clone()).await, Ok(vec![]));
         assert_eq!(member.ask_fetch(last).await, Err(E::ShareSessionNotFound));
         member.session = 0;
-        assert_eq!(member.fetch_all(&[0], 2).await, [(0, 2, 2, 1), (0, 3, 3, 1)], "what was cut comes one by one");
+        assert_eq!(member.fetch_all(&[0], 2).await, [(0, 2, 2, 1), (0, 3, 3, 1)], "a partly acknowledged batch is redelivered record by record");
     });
 }
 
@@ -504,7 +504,7 @@ fn locks_end_and_records_are_given_up_after_the_last_delivery() {
             assert!(delivery == 1 || waited >= Duration::from_millis(900), "{waited:?}");
             partitions = &[];
         }
-        assert_eq!(member.fetch(&[], 3000).await, [], "five deliveries are all there are");
+        assert_eq!(member.fetch(&[], 3000).await, [], "the delivery limit is five");
         let mut producer = Client::connect(&io, address, "p").await;
         produce(&mut producer, "t", 0, 1).await;
         assert_eq!(member.fetch_all(&[], 1).await, [(0, 3, 3, 1)]);
@@ -526,7 +526,7 @@ fn a_log_that_begins_later_takes_its_records_from_the_members() {
     });
 }
 
-/// Other consumers can seek past it; members cannot.
+/// Ordinary consumers can seek past corruption, but share group members cannot.
 #[test]
 fn what_cannot_be_read_is_passed_over() {
     const RECORDS: i64 = 40;
@@ -541,14 +541,14 @@ fn what_cannot_be_read_is_passed_over() {
     });
     bench.restart();
     let is_of_topic = |path: &&String| path.contains("t-0/") && path.ends_with(".log");
-    let segment = bench.paths().iter().find(is_of_topic).expect("it is in a segment").clone();
+    let segment = bench.paths().iter().find(is_of_topic).expect("the partition has a segment").clone();
     bench.damage(&segment, 100);
     bench.ask(move |io, address| async move {
         let mut member = Member::join(&io, address, 1, topic).await;
         let mut next = 0;
         while next < RECORDS {
             for (_, first, last, _) in member.fetch(&[0], 500).await {
-                // As much as is read at once is lost with the damaged byte.
+                // The whole checksum range around the corrupt byte is lost.
                 assert!(if next == 0 { (1..=4).contains(&first) } else { first == next }, "{first} comes after {next}");
                 assert_eq!(member.acknowledge(0, first, last, &[ACCEPT]).await, E::None);
                 next = last + 1;
@@ -666,7 +666,7 @@ fn offsets_are_described_altered_and_deleted_and_so_is_the_group() {
         assert_eq!(again.responses[0].error_code, E::UnknownTopicOrPartition.code());
         assert_eq!(start_offsets(&mut client).await, []);
         let mut member = Member::join(&io, address, 3, topic).await;
-        assert_eq!(member.fetch_all(&[1], 10).await, [(1, 0, 9, 1)], "it begins anew");
+        assert_eq!(member.fetch_all(&[1], 10).await, [(1, 0, 9, 1)], "the group restarts at the earliest offset");
         member.leave().await;
         assert_eq!(client.ask(&remove, 2).await.results[0].error_code, 0);
         assert_eq!(client.ask(&remove, 2).await.results[0].error_code, E::GroupIdNotFound.code());
@@ -704,7 +704,7 @@ fn offsets_of_groups_and_topics_that_are_not_there_are_refused() {
             subscribed_topic_names,
             ..Default::default()
         };
-        assert_eq!(client.ask(&long, 1).await.error_code, E::InvalidGroupId.code(), "its members could not fetch");
+        assert_eq!(client.ask(&long, 1).await.error_code, E::InvalidGroupId.code(), "a group id too long for ShareFetch is rejected");
         let unknown = E::GroupIdNotFound.code();
         assert_eq!(client.ask(&delete("other", &["t"]), 0).await.error_code, unknown);
         let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };
@@ -763,7 +763,7 @@ fn other_apis_know_share_groups_and_the_other_protocols_leave_them_alone() {
             client.ask(&key(&format!("g:{topic}:0")), 5).await.coordinators[0].error_code,
             E::InvalidRequest.code()
         );
-        // A member that is silent for too long is out.
+        // A member that stops sending heartbeats is removed.
         assert_eq!(member.heartbeat().await, 0);
         io.sleep(Duration::from_secs(50)).await;
         let empty = ListGroupsRequest { states_filter: vec!["Empty".into()], ..Default::default() };

@@ -1,31 +1,31 @@
-//! `judge`: reads on standard input a log of what clients did and saw, an event a line, in the order in which they did
-//! and saw it, and says what no correct broker does.
+//! Reads a history of client events from standard input and reports violations of the broker's guarantees.
 //!
-//! Topics, streams, values, transactions and questions are numbers; `T P` is a topic and its partition. A question is
-//! logged when it is asked, and its answer names it, so that what others were told meanwhile is not held against it.
+//! The input has one event per line, in the order in which clients observed them. Topics, streams, values, transactions
+//! and queries are identified by numbers, and `T P` is a topic and partition. A query is logged when it is sent and its
+//! response refers back to it, so that the response is compared only with earlier observations.
 //!
-//! | event | what |
+//! | event | meaning |
 //! |---|---|
-//! | `topic T`, `deleting T`, `deleted T` | a topic was made; its deletion is about to be asked for; was acknowledged |
-//! | `stream S T P idempotent` or `plain` | what one producer sends to one partition |
+//! | `topic T`, `deleting T`, `deleted T` | topic created; deletion about to be requested; deletion acknowledged |
+//! | `stream S T P idempotent` or `plain` | declares a stream: one producer writing to one partition |
 //! | `sent S FIRST COUNT` | values are about to be sent for the first time |
-//! | `acked T P FIRST COUNT OFFSET` | they were acknowledged, the first at that offset |
-//! | `read T P FROM [OFFSET FIRST COUNT]...` | a read from an offset on gave these, each value one offset further |
-//! | `garbage T P OFFSET`, `damaged T P OFFSET` | a read gave bytes that nobody sent; was answered CORRUPT_MESSAGE |
-//! | `asks Q T P`, `end Q T P END` | somebody asks for the partition's end; the answer |
-//! | `sweep`, `swept T...` | everything is read once more; it was, and these topics are there |
-//! | `begin X W`, `within X V T P` | a transaction of a writer begins; a value is about to be sent in it |
-//! | `placed V OFFSET` | that value was acknowledged |
-//! | `ending X commit` or `abort`, `ended X ...` | its end is about to be asked for; was acknowledged |
-//! | `producer W` | a writer is about to ask for a new producer |
-//! | `shown T P [OFFSET V]...`, `hidden ...` | readers of committed records were given these; were not, and they are there |
-//! | `all T P [OFFSET V]...` | readers of all records were given these |
-//! | `commit G T P OFFSET`, `committed G T P OFFSET` | a group's offset is about to be committed; was |
-//! | `asks-offset Q G T P`, `offset Q G T P OFFSET` | somebody asks for it; the answer, −1 for none |
-//! | `broken RULE WORDS` | something else that no correct broker does; a rule is named as in [`Rule`] |
+//! | `acked T P FIRST COUNT OFFSET` | values were acknowledged, starting at `OFFSET` |
+//! | `read T P FROM [OFFSET FIRST COUNT]...` | a read from `FROM` returned these values at consecutive offsets |
+//! | `garbage T P OFFSET`, `damaged T P OFFSET` | a read returned bytes that were never sent; returned CORRUPT_MESSAGE |
+//! | `asks Q T P`, `end Q T P END` | a query for the partition's end offset; its response |
+//! | `sweep`, `swept T...` | a full re-read starts; it has finished, and these topics exist |
+//! | `begin X W`, `within X V T P` | writer `W` begins transaction `X`; value `V` is about to be sent in it |
+//! | `placed V OFFSET` | the transactional value was acknowledged |
+//! | `ending X commit` or `abort`, `ended X ...` | a commit or abort is about to be requested; was acknowledged |
+//! | `producer W` | a writer is about to initialise a new producer |
+//! | `shown T P [OFFSET V]...`, `hidden ...` | records that `read_committed` returned; filtered out |
+//! | `all T P [OFFSET V]...` | records that `read_uncommitted` returned |
+//! | `commit G T P OFFSET`, `committed G T P OFFSET` | a group's offset commit is about to be sent; was acknowledged |
+//! | `asks-offset Q G T P`, `offset Q G T P OFFSET` | a query for the committed offset; its response, −1 for none |
+//! | `broken RULE WORDS` | a violation that the client detected, named as in [`Rule`] |
 //!
-//! The last line is `N lost, N duplicated, N reordered`, with other broken rules in front; the status is 1 if any was
-//! broken, and 2 if the log cannot be judged.
+//! The last output line is `N lost, N duplicated, N reordered`, preceded by the counts of any other violations. The
+//! exit status is 1 if there were violations, and 2 if the input is invalid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
@@ -34,7 +34,7 @@ use std::str::{FromStr, SplitAsciiWhitespace};
 
 use checker::{Groups, History, Partition, Rule, Seen, Summary, Transactions, Violation};
 
-/// Violations of a rule that are told word by word; the others are counted.
+/// Maximum number of violations printed per rule. The rest are only counted.
 const TOLD: u64 = 20;
 
 fn main() -> ExitCode {
@@ -50,8 +50,10 @@ fn main() -> ExitCode {
     }
 }
 
+/// Checks the event log and returns a report.
+///
 /// # Errors
-/// Names the line that is no event, or says that there is none.
+/// Fails if a line is not a valid event, or if the log is empty.
 fn judge(log: impl BufRead) -> Result<Verdict, String> {
     let mut court = Court::default();
     let mut events = 0;
@@ -62,26 +64,26 @@ fn judge(log: impl BufRead) -> Result<Verdict, String> {
         events += 1;
     }
     if events == 0 {
-        return Err("the log is empty".to_owned());
+        return Err("the event log is empty".to_owned());
     }
     Ok(court.sentence())
 }
 
-/// What is known so far.
+/// The checker state accumulated from the events so far.
 #[derive(Default)]
 struct Court {
     history: History,
     transactions: Transactions,
     groups: Groups,
-    /// What an answer must not fall short of, by question.
+    /// The lowest offset that each pending query may return, by query id.
     floors: BTreeMap<u64, i64>,
 }
 
 struct Verdict {
     summary: Summary,
-    /// Transactions known to be committed and to be aborted, and values read of them.
+    /// Numbers of committed transactions, aborted transactions and transactional values read.
     transactions: (u64, u64, u64),
-    /// Offsets acknowledged and shown, and assignments told.
+    /// Numbers of offset commits acknowledged, offsets fetched and assignments received.
     groups: (u64, u64, u64),
     violations: Vec<Violation>,
 }
@@ -113,10 +115,10 @@ impl Court {
                     let (first, count): (u64, u64) = (words.number()?, words.number()?);
                     records.extend((offset..).zip(first..first + count));
                 }
-                // Clients are not told the end that their answer named.
+                // Client libraries do not expose the fetch response's high watermark.
                 history.read(partition, from, i64::MAX, &records);
             }
-            "garbage" => history.read_garbage(words.partition()?, words.number()?, "bytes that nobody sent".to_owned()),
+            "garbage" => history.read_garbage(words.partition()?, words.number()?, "read bytes that no producer sent".to_owned()),
             "damaged" => history.read_damaged(words.partition()?, words.number()?),
             "asks" => {
                 let (question, partition) = (words.number()?, words.partition()?);
@@ -140,7 +142,7 @@ impl Court {
             }
             "broken" => {
                 let name = words.next()?;
-                let rule = rule(name).ok_or_else(|| format!("there is no rule {name}"))?;
+                let rule = rule(name).ok_or_else(|| format!("unknown rule {name}"))?;
                 history.broken(rule, None, words.rest());
             }
             event => return self.hear_of_transactions(event, words),
@@ -151,14 +153,14 @@ impl Court {
     fn hear_of_transactions(&mut self, event: &str, words: &mut Words<'_>) -> Result<(), String> {
         let transactions = &mut self.transactions;
         match event {
-            // The clients' time-outs are longer than anything that they wait for.
+            // The clients' transaction timeouts are longer than any of their waits.
             "begin" => transactions.begin(words.number()?, words.number()?, false),
             "within" => transactions.sent(words.number()?, words.number()?, words.partition()?),
             "placed" => transactions.acknowledged(words.number()?, words.number()?),
             "ending" => transactions.end_sent(words.number()?, words.one_of("commit", "abort")?),
             "ended" => transactions.ended(words.number()?, words.one_of("commit", "abort")?),
             "producer" => transactions.producer_sent(words.number()?),
-            // Clients are not told the last stable offset that their answer named.
+            // Client libraries do not expose the fetch response's last stable offset.
             "shown" => {
                 let (partition, shown) = (words.partition()?, words.records()?);
                 transactions.read_committed(partition, i64::MAX, &Seen { shown, hidden: Vec::new() });
@@ -186,7 +188,7 @@ impl Court {
                 let (question, group, partition) = (words.number()?, words.next()?, words.partition()?);
                 groups.shown(group, partition, floor(&mut self.floors, question)?, words.number()?);
             }
-            event => return Err(format!("there is no event {event}")),
+            event => return Err(format!("unknown event {event}")),
         }
         words.end()
     }
@@ -201,39 +203,39 @@ impl Court {
 }
 
 fn floor(floors: &mut BTreeMap<u64, i64>, question: u64) -> Result<i64, String> {
-    floors.remove(&question).ok_or_else(|| format!("nobody has asked {question}"))
+    floors.remove(&question).ok_or_else(|| format!("response to unknown query {question}"))
 }
 
-/// The id of a topic that the log knows by a number.
+/// Converts a topic number from the event log to a topic id.
 fn id(topic: u32) -> [u8; 16] {
     let mut id = [0; 16];
     id[..4].copy_from_slice(&topic.to_be_bytes());
     id
 }
 
-/// The rules that a client can find broken by itself.
+/// Parses the name of a rule whose violation a client can detect by itself.
 fn rule(name: &str) -> Option<Rule> {
     use Rule::{Corrupt, Duplicate, Hole, Lost, Order, Phantom, Producer, Stuck, Torn};
     let known = [Lost, Duplicate, Phantom, Order, Hole, Corrupt, Producer, Stuck, Torn];
     known.into_iter().find(|rule| format!("{rule:?}") == name)
 }
 
-/// The words of a line that are left.
+/// The unparsed words of an event line.
 struct Words<'a>(SplitAsciiWhitespace<'a>);
 
 impl<'a> Words<'a> {
     fn next(&mut self) -> Result<&'a str, String> {
-        self.0.next().ok_or_else(|| "it ends too early".to_owned())
+        self.0.next().ok_or_else(|| "unexpected end of line".to_owned())
     }
 
     fn number<N: FromStr>(&mut self) -> Result<N, String> {
-        self.maybe()?.ok_or_else(|| "it ends too early".to_owned())
+        self.maybe()?.ok_or_else(|| "unexpected end of line".to_owned())
     }
 
-    /// A number, or none at the end of the line.
+    /// Parses the next word as a number, or returns `None` at the end of the line.
     fn maybe<N: FromStr>(&mut self) -> Result<Option<N>, String> {
         let Some(word) = self.0.next() else { return Ok(None) };
-        word.parse().map(Some).map_err(|_| format!("{word} is not such a number"))
+        word.parse().map(Some).map_err(|_| format!("invalid or out-of-range number {word}"))
     }
 
     fn topic(&mut self) -> Result<[u8; 16], String> {
@@ -244,12 +246,12 @@ impl<'a> Words<'a> {
         Ok(Partition { topic: self.topic()?, number: self.number()? })
     }
 
-    /// Whether it is the first of these two words.
+    /// Consumes a word that must be `first` or `second`, and returns true if it is `first`.
     fn one_of(&mut self, first: &str, second: &str) -> Result<bool, String> {
         match self.next()? {
             word if word == first => Ok(true),
             word if word == second => Ok(false),
-            word => Err(format!("{word} is neither {first} nor {second}")),
+            word => Err(format!("found {word}, expected {first} or {second}")),
         }
     }
 
@@ -266,7 +268,7 @@ impl<'a> Words<'a> {
     }
 
     fn end(&mut self) -> Result<(), String> {
-        self.0.next().map_or(Ok(()), |word| Err(format!("{word} is one word too many")))
+        self.0.next().map_or(Ok(()), |word| Err(format!("unexpected extra word {word}")))
     }
 }
 
@@ -282,12 +284,13 @@ impl std::fmt::Display for Verdict {
         }
         let Summary { sent, acknowledged, read } = self.summary;
         let ((committed, aborted, of_transactions), (commits, shown, _)) = (self.transactions, self.groups);
-        writeln!(f, "judged      {sent} values sent, {acknowledged} acknowledged, {read} read;")?;
+        writeln!(f, "checked     {sent} values sent, {acknowledged} acknowledged, {read} read;")?;
         writeln!(
             f,
-            "            {committed} transactions committed, {aborted} aborted, {of_transactions} values read of them;"
+            "            {committed} transactions committed, {aborted} aborted, {of_transactions} \
+             transactional values read;"
         )?;
-        writeln!(f, "            {commits} offsets committed, {shown} asked for")?;
+        writeln!(f, "            {commits} offsets committed, {shown} fetched")?;
         let (lost, twice, order) = (
             counts.remove(&Rule::Lost).unwrap_or(0),
             counts.remove(&Rule::Duplicate).unwrap_or(0),
@@ -304,7 +307,7 @@ impl std::fmt::Display for Verdict {
 mod tests {
     use super::*;
 
-    /// A run without a fault: a stream of four, read twice and swept, a transaction, a group.
+    /// A history without violations: four values read twice, two transactions and a group offset commit.
     const CLEAN: &str = "\
 topic 1
 stream 5 1 0 idempotent

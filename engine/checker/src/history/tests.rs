@@ -1,10 +1,10 @@
-//! Each rule: a history that keeps it, and one that breaks it and nothing else.
+//! Tests that each rule accepts a correct history and detects a history that violates only that rule.
 
 use super::*;
 
 const P: Partition = Partition { topic: [1; 16], number: 0 };
 
-/// A history in which an idempotent stream has sent values 0 to 9, with what `tell` adds; the rules broken.
+/// Runs `scenario` after an idempotent stream has sent values 0 to 9, and returns the violated rules.
 fn broken_by(tell: impl FnOnce(&mut History)) -> Vec<Rule> {
     let mut history = History::default();
     history.open_stream(1, P, true);
@@ -31,10 +31,10 @@ fn in_order(values: Range<u64>) -> Vec<(i64, u64)> {
 fn what_a_correct_log_does_breaks_nothing() {
     let rules = broken_by(|history| {
         history.acknowledged(P, 0..5, 0);
-        history.acknowledged(P, 0..5, 0); // a duplicate, answered as its original
+        history.acknowledged(P, 0..5, 0); // a duplicate, acknowledged at the original offset
         history.read(P, 2, 5, &in_order(0..5));
         history.end_seen(P, 5, 5);
-        sweep(history, &in_order(0..10)); // an unanswered batch may be there
+        sweep(history, &in_order(0..10)); // an unacknowledged batch may be present
         assert_eq!(history.summary(), Summary { sent: 10, acknowledged: 5, read: 15 });
     });
     assert_eq!(rules, []);
@@ -115,7 +115,7 @@ fn what_a_log_has_given_up_owes_nothing() {
         })
     };
     assert_eq!(given_up(10), []);
-    // Values 0 to 4 may have been at offsets 0 to 6, if the log has given up so many.
+    // Values 0 to 4 may have been at offsets 0 to 6, provided that enough of those offsets were deleted.
     assert_eq!(given_up(9), [Rule::Lost]);
     assert_eq!(given_up(4), [Rule::Lost, Rule::Hole]);
 }

@@ -1,12 +1,12 @@
-//! Each rule: a history that keeps it, and one that breaks it and nothing else.
+//! Tests that each rule accepts a correct history and detects a history that violates only that rule.
 
 use super::*;
 
 const P: Partition = Partition { topic: [1; 16], number: 0 };
 const Q: Partition = Partition { topic: [1; 16], number: 1 };
 
-/// Transactions 1 (of writer 1) and 2 (of writer 2), with values 10 and 11, 20 and 21 for P and Q; what `tell` adds,
-/// and the rules that it broke.
+/// Runs `scenario` and returns the violated rules. Beforehand, transaction 1 (writer 1) sends 10 to P and 11 to Q, and
+/// transaction 2 (writer 2) sends 20 and 21.
 fn broken_by(tell: impl FnOnce(&mut Transactions)) -> Vec<Rule> {
     let mut history = Transactions::default();
     for transaction in [1, 2] {
@@ -33,7 +33,7 @@ fn end(history: &mut Transactions, transaction: u64, commit: bool) {
     history.ended(transaction, commit);
 }
 
-/// Both partitions hold the values of 1, then those of 2.
+/// Runs a sweep in which both partitions hold the value of transaction 1, then that of transaction 2.
 fn sweep(history: &mut Transactions, first: fn(&[(i64, u64)]) -> Seen, second: fn(&[(i64, u64)]) -> Seen) {
     history.begin_sweep();
     for (partition, number) in [(P, 0), (Q, 1)] {
@@ -52,7 +52,7 @@ fn what_a_correct_broker_does_breaks_nothing() {
         history.acknowledged(20, 2);
         end(history, 1, true);
         history.ends_seen(P, 0, 3, 2);
-        // Its end is never answered: either may have happened.
+        // The commit gets no response, so either outcome is allowed.
         history.end_sent(2, true);
         sweep(history, shown, hidden);
         assert_eq!(history.counts(), (1, 1, 4));
@@ -64,37 +64,37 @@ fn what_a_correct_broker_does_breaks_nothing() {
 fn atomicity_is_seen_to_be_broken() {
     type Told = fn(&mut Transactions);
     let cases: [(Rule, Told); 11] = [
-        // Aborted, and shown.
+        // Aborted, but read as committed.
         (Rule::Torn, |history| {
             history.end_sent(1, true);
             history.ended(1, false);
             history.read_committed(P, 9, &shown(&[(0, 10)]));
         }),
-        // Committed, and told to be aborted.
+        // Committed, but read as aborted.
         (Rule::Torn, |history| {
             end(history, 1, true);
             history.read_committed(P, 9, &hidden(&[(0, 10)]));
         }),
-        // One part of it is shown, the other not; nobody was told its end.
+        // No commit response; one value is read as committed and the other as aborted.
         (Rule::Torn, |history| {
             history.end_sent(1, true);
             history.read_committed(P, 9, &shown(&[(0, 10)]));
             history.read_committed(Q, 9, &hidden(&[(0, 11)]));
         }),
-        // One part is not there at all.
+        // One value is missing.
         (Rule::Torn, |history| {
             end(history, 1, true);
             history.begin_sweep();
             history.read_committed(P, 9, &shown(&[(0, 10)]));
             history.end_sweep(&BTreeMap::new());
         }),
-        // Its values are there, its offset is not.
+        // The values are committed but the offset is not.
         (Rule::Torn, |history| {
             history.offset_sent(1);
             end(history, 1, true);
             sweep(history, shown, hidden);
         }),
-        // Its offset is there, and it was aborted.
+        // The offset is committed although the transaction was aborted.
         (Rule::Torn, |history| {
             history.offset_sent(1);
             history.end_sent(1, true);
@@ -154,7 +154,7 @@ fn who_was_fenced_is_not_listened_to() {
         let first = history.producer_given(1);
         history.accepted("a batch", first, history.producers(1));
         history.producer_given(1);
-        // It was on its way already.
+        // This request was sent before the producer was fenced.
         history.accepted("a batch", first, first);
     });
     assert_eq!(rules, []);
@@ -187,7 +187,7 @@ fn offsets_of_transactions_do_not_go_back() {
 
 #[test]
 fn circles_are_seen() {
-    // G1c: each has read what the other wrote.
+    // G1c: each transaction read the other's write.
     let each_other = |history: &mut Transactions| {
         for transaction in [1, 2] {
             history.end_sent(transaction, true);
@@ -205,7 +205,7 @@ fn circles_are_seen() {
         sweep(history, shown, shown);
     };
     assert_eq!(broken_by(one_way), []);
-    // G1c with real time: what was read began when the reader's end had been told.
+    // G1c with real-time order: the writing transaction began after the reading one had committed.
     let from_the_future = |history: &mut Transactions| {
         end(history, 1, true);
         history.begin(3, 3, false);
@@ -215,9 +215,9 @@ fn circles_are_seen() {
         sweep(history, shown, shown);
         history.read_committed(P, 9, &shown(&[(4, 30)]));
     };
-    // Transaction 2 is shown, and nobody asked to commit it.
+    // There is also a `Dirty` violation, because transaction 2 is visible without a commit request.
     assert!(broken_by(from_the_future).contains(&Rule::Cycle));
-    // G0: one writer's transactions stand in another order in Q than in P.
+    // G0: one writer's transactions are ordered differently in P and Q.
     let crossed = |history: &mut Transactions| {
         history.begin(3, 1, false);
         history.sent(3, 30, P);
@@ -228,7 +228,7 @@ fn circles_are_seen() {
         history.read_committed(Q, 9, &shown(&[(0, 31), (1, 11)]));
     };
     assert_eq!(broken_by(crossed), [Rule::Cycle]);
-    // Those of two writers may.
+    // Transactions of different writers may interleave.
     let interleaved = |history: &mut Transactions| {
         history.end_sent(1, true);
         history.end_sent(2, true);

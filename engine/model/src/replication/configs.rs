@@ -1,4 +1,4 @@
-//! The runs: bounds and faults of each.
+//! The runs of the replication model, with the limits and faults of each.
 
 use super::spec::{Act, Cfg, bug};
 
@@ -35,7 +35,7 @@ const BASE: Cfg = Cfg {
 
 /// One record, the third replica outside the ISR.
 const OUT: Cfg = Cfg { isr: 0b011, log: 1, appends: 1, epochs: 2, pepochs: 3, ..BASE };
-/// Power loss of all, with every order of expiring leases and registrations after it.
+/// All brokers lose power, followed by lease expiries and registrations in every order.
 const COLD: Cfg = Cfg {
     log: 1,
     appends: 1,
@@ -49,12 +49,12 @@ const COLD: Cfg = Cfg {
     liveness: true,
     ..BASE
 };
-/// The same with removals that wait for an echo, shrinks, elections, and a leader's request in flight.
+/// Like `COLD`, plus pending removals, ISR shrinks, elections and an AlterPartition in flight.
 const COLD_ALL: Cfg = Cfg { shrink: true, elect: true, pending: true, parked: 1, alters: true, ..COLD };
 /// A record of epoch 1, then an unclean election of the other replica.
 const UNCLEAN: Cfg = Cfg { replicas: 2, isr: 0b01, min: 1, epochs: 3, pepochs: 4, elect: false, unclean: true, ..BASE };
 const HOLE: Cfg = Cfg { replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, damages: 1, ..BASE };
-/// Removals may wait for an echo.
+/// ISR removals may stay pending until another member echoes (R23).
 const PENDING: Cfg = Cfg { pending: true, lag: 2, ..OUT };
 /// Two appends that compete for offset 0 in two epochs.
 const RIVAL: Cfg = Cfg { log: 1, appends: 2, epochs: 2, pepochs: 2, ..BASE };
@@ -79,7 +79,7 @@ pub fn correct() -> Vec<Cfg> {
         Cfg { name: "quick-rf2-unclean", ..UNCLEAN },
         Cfg { name: "quick-rf2-hole", log: 1, appends: 2, ..HOLE },
     ];
-    // Every planted error's configuration with the error off: it must hold.
+    // Each planted bug's configuration must pass with the bug disabled.
     for c in planted() {
         all.push(Cfg { name: format!("without-{}", c.name).leak(), bugs: 0, ..c });
     }
@@ -313,7 +313,7 @@ pub fn live() -> Vec<Cfg> {
     ]
 }
 
-/// A record committed on all three.
+/// Initial actions that commit one record on all three replicas.
 const ON_ALL: &[Act] = &[
     Act::ClientAppend(0),
     Act::Replicate { leader: 0, to: 1, base: 0 },
@@ -325,7 +325,8 @@ const ON_ALL: &[Act] = &[
     Act::Ack { from: 2, leader: 0 },
 ];
 
-/// A record on 0 and 2 in epoch 1; 1 was elected in epoch 2, appended a rival, and is about to be fenced.
+/// Initial actions: brokers 0 and 2 hold a record of epoch 1. Broker 1 is elected in epoch 2, appends a conflicting
+/// record, and is about to be fenced.
 const ZOMBIE_E2: &[Act] = &[
     Act::ClientAppend(0),
     Act::Replicate { leader: 0, to: 2, base: 0 },
@@ -335,7 +336,7 @@ const ZOMBIE_E2: &[Act] = &[
     Act::ClientAppend(1),
 ];
 
-/// Option Q and its planted errors.
+/// Returns the runs for option Q (commit by majority), including its planted bugs.
 pub fn option_q() -> Vec<Cfg> {
     let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let q = Cfg { q: true, elect: false, together: false, lag: 3, ..BASE };
@@ -354,8 +355,8 @@ pub fn option_q() -> Vec<Cfg> {
     ]
 }
 
-/// Raft's figure 8: 0 appends 1a; 1 leads in epoch 3 (heard 1 and 2) and appends 3b; 0 leads again in
-/// epoch 5 (heard 0 and 2). Epochs 2 and 4 are the election rounds.
+/// The scenario of section 5.4.2 of the Raft paper. Broker 0 appends 1a. Broker 1 is elected by 1 and 2 in epoch 3 and
+/// appends 3b. Broker 0 is elected by 0 and 2 in epoch 5. Epochs 2 and 4 are the election rounds.
 const FIGURE_8: &[Act] = &[
     Act::ClientAppend(0),
     Act::Flush(0),
@@ -376,7 +377,7 @@ const FIGURE_8: &[Act] = &[
     Act::Apply(0),
 ];
 
-/// The smallest configuration in which each planted error shows.
+/// Returns the smallest configuration that exposes each planted bug.
 pub fn planted() -> Vec<Cfg> {
     let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 2, pepochs: 3, ..BASE };

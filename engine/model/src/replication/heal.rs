@@ -1,5 +1,5 @@
-//! A fair scheduler without faults, to argue liveness: run from a reachable state, it must reach the goal.
-//! It uses only the events of the protocol, with the bounds on epochs lifted.
+//! A fair, fault-free scheduler for checking liveness: from any reachable state, it must bring the partition back into
+//! service. It uses only protocol actions, with the epoch limits lifted.
 
 use super::spec::*;
 
@@ -29,7 +29,7 @@ pub fn heals(m: &Model, start: &State, back: Mask) -> bool {
             // One more record must be accepted and committed.
             appended = go(&mut s, Act::ClientAppend(l as u8)) && go(&mut s, Act::Flush(l as u8));
         }
-        // The dead are as if rebooted: they pin no metadata and answer nothing.
+        // Treat dead brokers as rebooted, so that they pin no metadata version and never respond.
         for b in (0..N).filter(|&b| !has(back, b)) {
             if s.replica[b].role != Role::Unregistered || s.replica[b].applied != NONE {
                 let keep = s.replica[b].durable;
@@ -93,7 +93,7 @@ pub fn heals(m: &Model, start: &State, back: Mask) -> bool {
         }
         let r = s.replica[l];
         if r.request != 0 {
-            // Requests are retried; one that the controller refuses is withdrawn (R9).
+            // Retry the request, and withdraw it if the controller rejects it (R9).
             if !go(&mut s, Act::CommitAlter(l as u8)) && !asked_to_withdraw {
                 asked_to_withdraw = true;
                 go(&mut s, Act::Withdraw(l as u8));
@@ -129,7 +129,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
             return true;
         }
         let Some(l) = (0..N).find(|&b| b == c.leader as usize) else {
-            // Only members that are gone for good may leave the partition without a leader.
+            // A partition may stay leaderless only if its members are permanently lost.
             return false;
         };
         let r = &s.replica[l];
@@ -142,7 +142,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
     if start.dark {
         return (0..N).any(|b| has(back, b) && c.leader as usize == b && s.replica[b].role == Role::Leader);
     }
-    // One broker back: if it has a seat at the start (and its disk), it leads.
+    // Only one broker returns. It must lead if it was electable and kept its disk.
     let b = (0..N).find(|&b| has(back, b)).unwrap();
     if !has(first.isr | first.elr, b) || start.replica[b].lost {
         return true;
@@ -150,7 +150,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
     c.leader as usize == b && s.replica[b].role == Role::Leader
 }
 
-/// Whether another replica has each record that is a hole of `b`.
+/// Returns true if every record in a hole of replica `b` is intact on another replica.
 fn copied(s: &State, b: usize) -> bool {
     let r = &s.replica[b];
     (0..r.len as usize).filter(|&i| has(r.hole, i)).all(|i| {

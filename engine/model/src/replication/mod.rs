@@ -1,40 +1,84 @@
-//! Replication of one partition: its replicas, and what the controller decides of them.
+//! Model of one partition's replication: its replicas and the controller's decisions about them.
 //!
-//! A *seat* is a place in the ISR or the ELR. The *effective min* is the lesser of `min.insync.replicas` and the number of replicas.
+//! A replica is *electable* if it is in the ISR or the ELR. The *effective min* is the lesser of `min.insync.replicas`
+//! and the number of replicas. HW is the high watermark. `matched` is the offset up to which a follower's log is known
+//! to match its leader's. `proposed` is the set of replicas that the leader has requested to add to the ISR. The *epoch
+//! start* is the leader's log end when its epoch began.
 //!
-//! | | rule |
-//! |---|---|
-//! | R1 | A leader appends at its log end in its epoch; it may push before its own flush. |
-//! | R2 | Durable = contiguous flushed prefix. A truncation is durable before its range is written again. |
-//! | R3 | An append may be resent from any batch boundary; an empty one only at the leader's log end: "my log ended here". |
-//! | R4 | Refuse an epoch older than the newest known; adopt a newer one (from metadata or an append): matched := 0. A process takes no append and no role before it has applied *its own registration*. |
-//! | R5 | Take a batch if base = log end and the epoch before it matches; matched := new end. Same epoch at base: duplicate, skip. Else answer mismatch; the leader resends from the largest common point of the lists. |
-//! | R6 | Truncate to base only on proof in the append itself: the record before matches, and the batch at base has another epoch than mine (or the leader's log ended there and mine is of an older epoch). |
-//! | R7 | HW = min of durable ends over isr ∪ asked, own included; it moves only while \|committed isr\| >= effective min, all from one metadata version. acks=all answers when HW passes the record. |
-//! | R8 | An acked end counts only in its leader epoch and for the incarnation that the leader's metadata names; a new incarnation resets it to 0. |
-//! | R9 | AlterPartition commits only if leader epoch, partition epoch and added incarnations are current, the added are unfenced, nothing is due (R23). The leader acts on applied metadata alone. `asked` only grows until a newer partition epoch is applied, whatever the answer. A refused request is *withdrawn* by one that repeats the committed ISR: this bumps the partition epoch. |
-//! | R10 | Add a follower only if acked end >= HW and >= epoch start. |
-//! | R11 | A metadata version is applied whole. New leader: epoch start := log end, acked := 0, asked := {}. |
-//! | R12 | After a restart: recovered prefix (flushed first), checkpointed HW, a new incarnation, no role. |
-//! | R13 | In each entry that settles (R23) isr := isr - fenced if an unfenced member is left; if none is, all stay. The first of them unfenced leads, the others leave. |
-//! | R14 | Registration fences first: a leader always loses its epoch, a member its isr place by R13. Blank or older disk, or (per partition) an end unproved: no seat, nor the last one (empty isr: offline until R22). |
-//! | R15 | elr := {} when \|isr\| >= effective min, else (old isr ∪ old elr) - isr - lost disks; in the same record as a change of isr, replicas, min. |
-//! | R16 | Elect an unfenced isr member; if none, an unfenced elr member: isr := {it}, the old isr goes to elr. A leader change (to none too) bumps leader_epoch, each change partition_epoch. Shrink and removal need no epoch bump. |
-//! | R17 | A leader answers Fetch/ListOffsets only once HW >= epoch start (before: OFFSET_NOT_AVAILABLE). Follower: hw := max(hw, min(leader's HW, matched)); visible = min(hw, durable). |
-//! | R18 | Fill a hole from any replica, zombie or without seat, with the same epoch at these offsets, or by an append of that epoch. |
-//! | R19 | (not modelled) log start <= HW; a follower ending below the leader's restarts there, durably; it has no seat. |
-//! | R20 | Before an entry takes a due b's isr place, another unfenced isr member must echo (R23). If none does within a lease, all are fenced in this entry and R13 keeps them. |
-//! | R21 | Hole = end proved, bytes of a range unreadable, epochs known from the epoch list. It costs no seat by itself. The answered end stops at the first hole; a hole is never sent or read, and matches by its epoch alone. A leader counts its own end past its own holes. |
-//! | R22 | Unclean election: only if no isr or elr member is unfenced; of any unfenced replica: isr := {it}, elr := {}, unclean epoch := its leader epoch. Whoever first sees a newer unclean epoch, in an append or in metadata, sets HW := log start and matched := 0, then goes on (R4-R7): no cut is ever below the own HW. |
-//! | R23 | *Due*: b's lease ran out, or its newer process registers. *Echo*: a heartbeat answering what the controller sent after that. An entry may fence a due b and leave it in this isr. A fenced member beside an unfenced one = pending: leader (fenced or not) and epochs stay, HW waits for the whole isr, AlterPartition is refused, unfence and registration of the fenced wait; elections go on. Settled when (a) an unfenced member echoes: the fenced leave, it leads if the leader left; (b) all others fall due: the last one's entry, its registration too, fences all, all stay. |
-//! | R24 | A leader that cannot store may ask, in the place of an AlterPartition and under its conditions, that another unfenced isr member lead. That is R16's election, which may come at any time here. |
+//! # Rules
 //!
-//! What must hold (S1 to S11, L1 to L3) is in `properties.rs`, the bounds of each run in `configs.rs`. Option Q, commit by a
-//! majority, is modelled and not built.
+//! - **R1** A leader appends at its log end, in its own epoch. It may push records before flushing them.
+//! - **R2** The durable part of a log is its contiguous flushed prefix. A truncation is durable before its range is
+//!   rewritten.
+//! - **R3** An append may be resent from any batch boundary. An empty append is sent only at the leader's log end, and
+//!   states that the log ended there.
+//! - **R4** A replica rejects an epoch older than the newest it knows. It adopts a newer one, from metadata or an
+//!   append, and resets `matched` to 0. A process accepts no append and no role until it has applied *its own
+//!   registration*.
+//! - **R5** A follower accepts a batch if its base offset is the log end and the preceding epoch matches; `matched`
+//!   becomes the new end. A batch with the same epoch at its base is a duplicate and is skipped. Otherwise the follower
+//!   reports a mismatch, and the leader resends from the highest common point of the epoch lists.
+//! - **R6** A follower truncates to the base offset only on proof in the append itself: the preceding record matches,
+//!   and either the batch has a different epoch than the local one, or the leader's log ended there and the local
+//!   record has an older epoch.
+//! - **R7** The HW is the minimum durable end over the ISR and `proposed`, including the leader. It advances only while
+//!   the committed ISR has at least the effective min members, all read from one metadata version. An `acks=all`
+//!   request completes when the HW passes its record.
+//! - **R8** An acknowledged end offset counts only in its leader epoch, and for the incarnation named in the leader's
+//!   metadata. A new incarnation resets it to 0.
+//! - **R9** AlterPartition commits only if the leader epoch, partition epoch and added incarnations are current, the
+//!   added brokers are unfenced, and no broker is due (R23). The leader acts only on applied metadata. Whatever the
+//!   response, `proposed` only grows until a newer partition epoch is applied. A rejected request is *withdrawn* by one
+//!   that repeats the committed ISR, which bumps the partition epoch.
+//! - **R10** A follower is added to the ISR only if its acknowledged end has reached both the HW and the epoch start.
+//! - **R11** A metadata version is applied atomically. A new leader sets the epoch start to its log end, resets
+//!   acknowledged ends to 0 and clears `proposed`.
+//! - **R12** After a restart, a replica has its recovered prefix (flushed first), its checkpointed HW, a new
+//!   incarnation and no role.
+//! - **R13** Each metadata entry that settles (R23) removes the fenced members from the ISR if an unfenced member
+//!   remains. Otherwise all stay; the first to be unfenced leads, and the others leave.
+//! - **R14** Registration first fences the broker: a leader always loses its epoch, and a member leaves the ISR under
+//!   R13. A replica with an empty or older disk, or whose log end is unproven, is no longer electable, even if it was
+//!   the last one. With an empty ISR, the partition is offline until R22.
+//! - **R15** The ELR is empty when the ISR has at least the effective min members. Otherwise it is the old ISR and ELR,
+//!   minus the new ISR and lost disks. It is updated in the same record as any change of ISR, replicas or min.
+//! - **R16** The controller elects an unfenced ISR member. If there is none, it elects an unfenced ELR member, which
+//!   becomes the whole ISR while the old ISR moves to the ELR. A leader change, including to no leader, bumps the
+//!   leader epoch; every change bumps the partition epoch. Shrinks and removals need no leader epoch bump.
+//! - **R17** A leader serves Fetch and ListOffsets only once its HW has reached the epoch start, and returns
+//!   OFFSET_NOT_AVAILABLE until then. A follower sets `hw := max(hw, min(leader's HW, matched))` and exposes records
+//!   below `min(hw, durable)`.
+//! - **R18** A hole (R21) may be filled from any replica with the same epoch at those offsets, even a zombie or
+//!   non-electable one, or by an append of that epoch.
+//! - **R19** (Not modelled.) The log start offset never exceeds the HW. A follower whose log ends below the leader's
+//!   log start durably restarts there; it is not electable.
+//! - **R20** Before an entry removes a due broker from the ISR, another unfenced ISR member must echo (R23). If none
+//!   does within a lease, that entry fences them all, and R13 keeps them in the ISR.
+//! - **R21** A *hole* is an unreadable range in a log whose end is proven; its epochs are known from the epoch list. A
+//!   hole does not by itself make a replica non-electable. A follower acknowledges only up to its first hole. A hole is
+//!   never sent or read, and matches by epoch only. A leader counts its own end past its holes.
+//! - **R22** An unclean election is allowed only if no ISR or ELR member is unfenced. Any unfenced replica may win: it
+//!   becomes the whole ISR, the ELR is cleared, and its leader epoch becomes the unclean epoch. On first seeing a newer
+//!   unclean epoch, in an append or in metadata, a replica resets its HW to the log start and `matched` to 0, then
+//!   follows R4 to R7. A replica therefore never truncates below its own HW.
+//! - **R23** A broker is *due* when its lease has expired or a newer process registers for it. An *echo* is a heartbeat
+//!   that responds to a message the controller sent after that. An entry may fence a due broker and leave it in the
+//!   ISR. An ISR with both fenced and unfenced members is *pending*: the leader (fenced or not) and epochs stay, the HW
+//!   waits for the whole ISR, AlterPartition is rejected, and unfencing and registration of the fenced members wait.
+//!   Elections continue. The ISR *settles* in one of two ways. (a) An unfenced member echoes: the fenced members leave,
+//!   and it leads if the leader left. (b) All others become due: the entry for the last one, which may be its
+//!   registration, fences all, and all stay.
+//! - **R24** A leader that cannot write may request, in place of an AlterPartition and under the same conditions, that
+//!   another unfenced ISR member lead. This is the election of R16, which the model allows at any time.
 //!
-//! Not covered: more than three replicas; the log's start, retention, compaction; several batches in a message; the quorum; a
-//! registration that is delayed past a newer one; pending removals beside a reassignment or a change of the min; several partitions
-//! of a broker; two unclean elections; a hole that is found while the broker runs.
+//! The `properties` module defines S1 to S11 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
+//! majority, is modelled but not implemented.
+//!
+//! # Limitations
+//!
+//! The model does not cover: more than three replicas; the log start offset, retention and compaction; several batches
+//! per message; the metadata quorum; a registration delayed past a newer one; pending removals during a reassignment or
+//! a change of the min; several partitions per broker; two unclean elections; a hole found while the broker runs.
 
 mod configs;
 mod heal;
@@ -57,7 +101,7 @@ impl stateright::Model for Model {
         vec![self.init()]
     }
     fn actions(&self, s: &State, out: &mut Vec<Act>) {
-        // Once something is wrong there is nothing more to learn.
+        // Do not explore beyond a violation.
         if s.violation == 0 {
             self.enabled(s, out)
         }
@@ -134,7 +178,8 @@ fn brief(b: usize, r: &Replica) -> String {
     format!("{b}:{role}{} {}/{} hw{}", r.epoch, records(&r.log[..r.len as usize]), r.durable, r.hw)
 }
 
-/// Random walks: deeper than breadth first gets, without the claim of having seen everything. True if something is violated.
+/// Takes random walks for `seconds`. They go deeper than breadth-first search but are not exhaustive. Returns true if a
+/// safety property is violated.
 pub fn random(model: Model, seconds: u64) -> bool {
     let begun = Instant::now();
     let cfg = model.cfg;
@@ -161,7 +206,7 @@ pub fn random(model: Model, seconds: u64) -> bool {
                     break;
                 }
                 let a = acts[(next() % acts.len() as u64) as usize];
-                // Faults and controller moves would crowd out the work otherwise.
+                // Make faults and controller actions rare, or they would crowd out replication.
                 let rare = matches!(
                     a,
                     Act::Reboot { .. }

@@ -1,17 +1,19 @@
-//! What must hold in every reachable state.
+//! Safety (S) and liveness (L) properties, checked in every reachable state.
 
 use super::spec::*;
 use stateright::Property;
 
-/// S1. No two records were ever committed at one offset; S2. no truncation removed a committed record
-/// or went below the replica's own HW; no unclean election lost what a live seat had, no hole was filled with
-/// another record or joined the ISR; and no case that the rules call impossible occurred.
+/// Checks the violations recorded during transitions.
+///
+/// S1: no two records are committed at one offset. S2: no truncation removes a committed record or goes below the
+/// replica's own HW. In addition, no unclean election loses records of a live electable replica, no hole is filled with
+/// a different record, no replica joins the ISR with a hole, and no case that the rules exclude occurs.
 fn no_violation(m: &Model, s: &State) -> bool {
     let ignore = if m.cfg.q { V_BELOW_HW } else { 0 };
     s.violation & !ignore == 0
 }
 
-/// S3. Whoever acts as leader of an epoch has every record committed in an earlier epoch.
+/// S3. A leader has every record committed in an earlier epoch.
 fn leader_is_complete(_: &Model, s: &State) -> bool {
     s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch >= s.era).all(|r| {
         (0..s.committed_len as usize)
@@ -19,9 +21,8 @@ fn leader_is_complete(_: &Model, s: &State) -> bool {
     })
 }
 
-/// S4. Every member of ISR and ELR has every committed record on its disk (unless the disk itself was
-/// lost and the broker has not registered since). This is "nothing acknowledged is lost", "an ISR member
-/// added lacks nothing" and "ELR never contains a member lacking a committed record" in one.
+/// S4. Every ISR and ELR member has every committed record on disk, unless it lost its disk and has not registered
+/// since. This implies that no acknowledged record is lost and that only complete replicas join the ISR or ELR.
 fn seats_are_complete(m: &Model, s: &State) -> bool {
     if m.cfg.q || s.unclean_at > s.era {
         return true;
@@ -49,8 +50,8 @@ fn logs_match(_: &Model, s: &State) -> bool {
     true
 }
 
-/// S6. What a replica may show (below min(HW, durable end)) is committed: follower reads are safe and
-/// logs agree below HW.
+/// S6. Every record that a replica exposes, below its HW and durable end, is committed. Follower reads are therefore
+/// safe, and logs agree below the HW.
 fn visible_is_committed(_: &Model, s: &State) -> bool {
     s.replica.iter().all(|r| {
         let n = r.hw.min(r.durable);
@@ -60,8 +61,8 @@ fn visible_is_committed(_: &Model, s: &State) -> bool {
     })
 }
 
-/// S7. A client that follows leader epochs never sees the HW move back: a leader that answers
-/// (HW >= its epoch start) is not behind anything exposed in an earlier epoch.
+/// S7. A client that tracks leader epochs never sees the HW decrease: a serving leader (HW >= its epoch start) exposes
+/// everything exposed in earlier epochs.
 fn hw_never_back(m: &Model, s: &State) -> bool {
     s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch >= s.era).all(|r| {
         let answers = r.hw >= r.start || m.bug(bug::NEW_LEADER_EXPOSES);
@@ -77,8 +78,8 @@ fn one_leader_per_epoch(_: &Model, s: &State) -> bool {
     s.replica.iter().filter(leads).all(|a| s.replica.iter().filter(leads).filter(|b| b.epoch == a.epoch).count() == 1)
 }
 
-/// S9. The newest leader, while its ISR lets the HW move, waits for everyone whom the controller could
-/// elect. (Vanlightly's ReplicationQuorumSuperset.)
+/// S9. While its ISR allows the HW to advance, the newest leader waits for every replica that the controller could
+/// elect. This is Vanlightly's ReplicationQuorumSuperset.
 fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
     let c = s.current();
     m.cfg.q
@@ -88,21 +89,21 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
         })
 }
 
-/// L1. From here, if faults stop and every broker is back, a fair schedule reaches: a leader, all replicas
-/// in the ISR, all of its log committed, and one more append committed; no hole that had a copy is left.
-/// Exempt: no seat left (all lost), or a hole of a seat without any copy.
+/// L1. If faults stop and all brokers return, a fair schedule elects a leader, brings all replicas into the ISR,
+/// commits the whole log and one more append, and repairs every hole that has a copy. A state is exempt if all
+/// electable replicas lost their disks, or one has a hole with no copy.
 fn can_heal(m: &Model, s: &State) -> bool {
     s.dark || super::heal::heals(m, s, (1 << N) - 1)
 }
 
-/// L2. The same with only one broker back (each in turn): if it has a seat now and its disk, it leads.
+/// L2. If only one broker returns, and it is electable and has its disk, it becomes leader. Checked for each broker.
 fn can_heal_alone(m: &Model, s: &State) -> bool {
     s.dark || (0..N).all(|b| super::heal::heals(m, s, 1 << b))
 }
 
-/// L3. All lost power at once and some never return: if one of those that do had a seat then and has its
-/// disk, a leader comes, whatever leases ran out and whoever registered in which order so far. An
-/// AlterPartition in flight then that is taken before anything is due counts as taken before.
+/// L3. All brokers lose power at once and some never return. If a returning broker was electable and has its disk, a
+/// leader is elected, whatever the order of lease expiries and registrations. An in-flight AlterPartition accepted
+/// before any broker is due counts as preceding the power loss.
 fn cold_start(m: &Model, s: &State) -> bool {
     s.cold == 0 || super::heal::heals(m, s, ((1 << N) - 1) & !s.dead)
 }
@@ -114,7 +115,7 @@ pub fn safety() -> Vec<Property<Model>> {
         Property::always("S4 ISR and ELR members have all committed on disk", seats_are_complete),
         Property::always("S5 log matching", logs_match),
         Property::always("S6 visible is committed", visible_is_committed),
-        Property::always("S7 exposed HW never back", hw_never_back),
+        Property::always("S7 exposed HW never decreases", hw_never_back),
         Property::always("S8 one leader per epoch", one_leader_per_epoch),
         Property::always("S9 leader waits for all electable", leader_waits_for_the_electable),
     ]
@@ -122,8 +123,8 @@ pub fn safety() -> Vec<Property<Model>> {
 
 pub fn liveness() -> Vec<Property<Model>> {
     vec![
-        Property::always("L1 heals with all back", can_heal),
-        Property::always("L2 heals with one seat back", can_heal_alone),
+        Property::always("L1 recovers when all brokers return", can_heal),
+        Property::always("L2 recovers when one electable replica returns", can_heal_alone),
         Property::always("L3 cold start", cold_start),
     ]
 }

@@ -1,20 +1,20 @@
 //! The replication protocol of one partition, as a transition system.
 //!
-//! `mod.rs` has the rules in words.
-//! Everything that a broker or the controller decides is a function of this file; the checker only
-//! picks which event happens next. Each planted error is one `bug(...)` test in the rule that it breaks.
+//! The parent module states the rules. Every decision of a broker or the controller is a function in this module; the
+//! checker only picks the next event. Each planted bug is a `bug(...)` test in the rule that it breaks.
 //!
-//! Abstractions, each of which only *adds* behaviours:
-//! - the leader has no per-follower send position: it may send any batch of its log at any time
-//!   (so the mismatch answer, which only chooses the next position, need not be modelled);
-//! - a stream message is delivered directly (loss = it never happens, duplicate = it happens again) or
-//!   parked in a small bag, from where it may be delivered late, repeatedly, after its sender died;
-//! - a crash and the restart of the process are one step, `Reboot`: a broker that is down and one whose
-//!   messages are all delayed cannot be told apart. A rebooted broker is inert until it has registered;
-//! - the metadata quorum is one list of versions; each broker applies it in order, or jumps by snapshot.
+//! Each abstraction only *adds* behaviours:
+//!
+//! - The leader has no per-follower send position and may send any batch at any time. The mismatch response only
+//!   selects the next position, so it is not modelled.
+//! - A message is either delivered directly (never if lost, again if duplicated) or parked in a small bag. A parked
+//!   message may arrive late, repeatedly and after its sender has died.
+//! - A crash and restart are one step, `Reboot`, because a stopped broker is indistinguishable from one whose messages
+//!   are delayed. A rebooted broker is inactive until it has registered.
+//! - The metadata quorum is one list of versions. Each broker applies them in order or skips ahead by snapshot.
 
 pub const N: usize = 3; // brokers
-pub const L: usize = 4; // longest log
+pub const L: usize = 4; // maximum log length
 pub const H: usize = 6; // metadata versions that the slowest broker may lag behind
 pub const K: usize = 2; // parked messages
 pub const NONE: u8 = 7;
@@ -39,7 +39,7 @@ fn members(m: Mask) -> impl Iterator<Item = usize> {
     (0..N).filter(move |&b| has(m, b))
 }
 
-/// The planted errors; 0 = the protocol as specified.
+/// Planted bugs, as bits of `Cfg::bugs`. With no bit set, the protocol is as specified.
 pub mod bug {
     crate::bugs! {
         0 HW_COMMITTED_ISR "hw-committed-isr" "HW is the minimum over the committed ISR only, not the maximal ISR";
@@ -49,47 +49,48 @@ pub mod bug {
         4 TRUNCATE_TO_HW "truncate-to-hw" "a new follower truncates to its HW instead of to the common point by epoch";
         5 TRUNCATE_VOLATILE "truncation-not-durable" "a truncation is only in memory when the range is overwritten";
         6 ALTER_EARLY "alter-before-commit" "the leader acts on its AlterPartition request before it is committed";
-        7 ZOMBIE_APPEND "zombie-append" "a follower takes an append of an older epoch than it knows";
-        8 BLANK_STAYS "blank-disk-stays" "a broker that returns with a blank or older disk keeps its ISR/ELR seat";
+        7 ZOMBIE_APPEND "zombie-append" "a follower accepts an append from an epoch older than the newest it knows";
+        8 BLANK_STAYS "blank-disk-stays" "a broker that returns with an empty or older disk stays in the ISR or ELR";
         9 OFFSET_ONLY "match-offset-only" "an append is matched by offset only, without the epoch of the record before";
         10 STALE_ELR "stale-elr" "ELR is not cleared when the ISR is back at min.insync.replicas";
-        11 NO_INCARNATION_ALTER "alter-without-incarnation" "AlterPartition does not name the incarnation of the member to add (as proposed)";
+        11 NO_INCARNATION_ALTER "alter-without-incarnation" "AlterPartition does not name the incarnation of the member to add";
         12 SAME_EPOCH_RESTART "restart-keeps-epoch" "a leader that restarts quickly keeps its leader epoch";
-        13 DROP_ON_REJECT "drop-pending-on-reject" "the leader forgets a refused expansion without a newer partition epoch";
+        13 DROP_ON_REJECT "drop-pending-on-reject" "the leader forgets a rejected expansion without a newer partition epoch";
         14 MIN_OVER_MAXIMAL "min-isr-over-maximal" "|ISR| >= min.insync is tested on the maximal instead of the committed ISR";
-        15 NEW_LEADER_EXPOSES "new-leader-exposes-known-hw" "a new leader exposes the HW it knew before HW >= its epoch start (as proposed)";
-        16 HW_UNMATCHED "follower-hw-unmatched" "a follower takes the leader's HW up to its durable end before its log is matched (as proposed)";
-        17 ACK_UNMATCHED "ack-unmatched" "a follower answers with its durable end although its log is not yet matched (as proposed)";
-        18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader keeps or takes a durable end of another incarnation of the follower (as proposed)";
-        19 TRUNCATE_BY_NUMBER "truncate-by-number" "the leader computes the common point and orders 'truncate to T'; a late duplicate is obeyed (as proposed)";
-        20 BLANK_LAST_STAYS "blank-last-isr-stays" "the last ISR member keeps its seat even when it returns with a blank disk (as proposed: the ISR is never empty)";
-        21 UNREGISTERED_FOLLOWS "unregistered-follows" "a restarted broker takes appends before it has applied its own registration";
+        15 NEW_LEADER_EXPOSES "new-leader-exposes-known-hw" "a new leader exposes its HW before that has reached its epoch start";
+        16 HW_UNMATCHED "follower-hw-unmatched" "a follower adopts the leader's HW up to its durable end before its log is matched";
+        17 ACK_UNMATCHED "ack-unmatched" "a follower acknowledges its durable end before its log is matched";
+        18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader counts a durable end from another incarnation of the follower";
+        19 TRUNCATE_BY_NUMBER "truncate-by-number" "the leader orders truncation to an offset, and the follower obeys a delayed duplicate";
+        20 BLANK_LAST_STAYS "blank-last-isr-stays" "the last ISR member stays in the ISR even if it returns with an empty disk";
+        21 UNREGISTERED_FOLLOWS "unregistered-follows" "a restarted broker accepts appends before it has applied its own registration";
         22 STALE_REGISTRATION "stale-registration-leads" "a restarted broker takes a leader role from metadata older than its registration";
         23 SHRINK_BEFORE_COMMIT "shrink-before-commit" "the leader stops waiting for a member as soon as it has asked for its removal";
-        24 Q_ANY "q-commits-old-epoch" "option Q only: HW may rest on a record of an older epoch (Raft figure 8)";
+        24 Q_ANY "q-commits-old-epoch" "option Q only: HW may rest on a record of an older epoch (Raft paper, section 5.4.2)";
         25 Q_SMALL "q-small-election" "option Q only: election hears one member fewer than |ISR| - min + 1";
         27 Q_FENCE_SHRINKS "q-controller-shrinks" "option Q only: the controller shrinks the ISR by itself when it fences";
-        28 Q_SHRINK_UNCHECKED "q-shrink-unchecked" "option Q only: the leader shrinks the ISR to members that lack records below HW";
-        29 NO_WITHDRAW "no-withdraw" "liveness: a refused request is only repeated, never withdrawn by a new partition epoch";
+        28 Q_SHRINK_UNCHECKED "q-shrink-unchecked" "option Q only: the leader shrinks the ISR to members that are missing records below HW";
+        29 NO_WITHDRAW "no-withdraw" "liveness: a rejected request is only retried, never withdrawn by a new partition epoch";
         30 LAST_IS_ALL "elr-never-elected" "liveness: the controller elects from the ISR only, never from ELR";
-        31 HOT_COPY "hot-copy-without-seat" "not an error: an older disk is not noticed, if the broker keeps no seat at registration";
-        32 REGISTER_FIRST "register-before-fence" "liveness: a registration takes a seat although the ISR members left are silent (R14 as it was)";
-        33 FENCE_SINGLY "fence-one-by-one" "liveness: members that die together are fenced one by one, the seat of the last one is kept (as proposed)";
-        34 HOLE_YIELDS "hole-yields-to-silent" "liveness: a holed member loses its place to a whole one that is silent (as proposed)";
-        35 REMEMBERED "remembered-seat" "a seat lost by the order of registration returns to ELR with the same disk (as proposed)";
+        31 HOT_COPY "hot-copy-without-seat" "not a bug: an older disk goes undetected if the broker is not electable after registration";
+        32 REGISTER_FIRST "register-before-fence" "liveness: a registration removes a broker from the ISR although the remaining members are unresponsive";
+        33 FENCE_SINGLY "fence-one-by-one" "liveness: members that die together are fenced one by one, so only the last stays in the ISR";
+        34 HOLE_YIELDS "hole-yields-to-silent" "liveness: a member with a hole leaves the ISR in favour of an intact but unresponsive one";
+        35 REMEMBERED "remembered-seat" "a broker removed from the ISR by its registration joins the ELR if it has the same disk";
         36 UNCLEAN_EARLY "unclean-beside-a-seat" "an unclean election although an ELR member is alive and unfenced";
-        37 UNCLEAN_UNMARKED "unclean-unmarked" "the partition record does not say that an epoch began uncleanly: followers cut below their HW";
+        37 UNCLEAN_UNMARKED "unclean-unmarked" "the partition record does not mark an epoch as unclean, so followers truncate below their HW";
         38 HW_KEPT "hw-kept-across-unclean" "a replica that passes an unclean epoch keeps its HW";
         39 REPAIR_ANY "repair-any-epoch" "a hole is filled from a replica that has another epoch at this offset";
-        40 HOLE_ANY "hole-matches-any" "a hole is taken to match whatever the leader has there: durable ends of records that it never had";
-        42 UNCLEAN_UNSENT "unclean-not-in-append" "an append does not carry its unclean epoch: only applied metadata tells";
+        40 HOLE_ANY "hole-matches-any" "a hole matches any of the leader's records, so a follower acknowledges records it never had";
+        42 UNCLEAN_UNSENT "unclean-not-in-append" "an append does not carry its unclean epoch; followers learn it only from metadata";
         43 SETTLE_SILENT "settle-without-echo" "liveness: a pending removal is settled by a member that did not echo";
-        44 ALTER_PENDING "alter-while-pending" "liveness: AlterPartition is taken while a removal is pending";
-        45 REGISTER_PENDING "register-while-pending" "liveness: a registration takes the broker's pending place at once";
-        47 IN_FLIGHT_STRICT "in-flight-shrink" "not an error: L3 also for a seat that a request in flight at the power loss takes before anything falls due";
+        44 ALTER_PENDING "alter-while-pending" "liveness: AlterPartition is accepted while a removal is pending";
+        45 REGISTER_PENDING "register-while-pending" "liveness: a registration immediately completes the broker's pending ISR removal";
+        47 IN_FLIGHT_STRICT "in-flight-shrink" "not a bug: L3 is also required for a replica that an in-flight request removes after the power \
+             loss, before any broker is due";
         48 HW_SKIPS_PENDING "hw-skips-pending" "the leader does not wait for a fenced member whose removal is pending";
-        49 KEEPS_PENDING "registration-keeps-pending" "a blank broker registers while its place is pending, which is left for later: it has a seat";
-        41 ACK_PAST_HOLE "ack-past-hole" "a follower answers its durable end past a hole";
+        49 KEEPS_PENDING "registration-keeps-pending" "a broker with an empty disk registers while its removal is pending, and stays electable";
+        41 ACK_PAST_HOLE "ack-past-hole" "a follower acknowledges its durable end past a hole";
         26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
     }
 }
@@ -101,29 +102,29 @@ pub struct Cfg {
     pub replicas: usize,
     pub isr: Mask, // initial ISR
     pub min: u8,
-    pub log: u8,       // longest log
-    pub appends: u8,   // client appends in all
+    pub log: u8,       // maximum log length
+    pub appends: u8,   // total client appends
     pub epochs: u8,    // highest leader epoch
     pub pepochs: u8,   // highest partition epoch
     pub reboots: u8,   // crashes that keep what was durable
-    pub losses: u8,    // reboots with a blank or older disk
+    pub losses: u8,    // reboots with an empty or older disk
     pub parked: usize, // messages in the bag
     pub park_acks: bool,
     pub together: bool,         // the controller may fence the whole ISR in one entry
     pub pending: bool,          // a fence entry may leave the ISR for a later entry to settle
     pub alters: bool,           // only AlterPartition is parked, shrinks too
-    pub cold: bool,             // power loss of all, some never return
+    pub cold: bool,             // all brokers may lose power, and some never return
     pub unclean: bool,          // one unclean election
     pub damages: u8,            // reboots that find a hole
     pub lag: u8,                // metadata versions that the slowest broker may lag behind, at most H - 1
-    pub shrink: bool,           // the leader asks for shrinks (suspicion at any time)
+    pub shrink: bool,           // the leader may request an ISR shrink at any time
     pub prefix: &'static [Act], // a directed scenario: the search starts after these events
     pub elect: bool,            // preferred election / controlled shutdown
     pub reassign: bool,         // add and remove replicas
     pub set_min: bool,          // the operator changes min.insync.replicas
     pub learn: bool,            // a follower learns a newer epoch from an append, not only from metadata
-    pub q: bool,                // option Q
-    pub liveness: bool,         // check L1 and L2 too
+    pub q: bool,                // option Q: commit by majority
+    pub liveness: bool,         // also check L1 to L3
     pub bugs: u64,
 }
 
@@ -147,7 +148,7 @@ impl Meta {
         (self.min as u32).min(size(self.replicas))
     }
 
-    /// R23. A fenced ISR member beside an unfenced one.
+    /// Returns true if the ISR has both fenced and unfenced members, so that a removal is pending (R23).
     pub fn pending(&self) -> bool {
         self.isr & self.fenced != 0 && self.isr & !self.fenced != 0
     }
@@ -169,21 +170,21 @@ pub struct Replica {
     pub epoch: u8, // newest leader epoch known
     pub log: [Record; L],
     pub len: u8,
-    pub disk: [Record; L], // what a restart finds; equals log[..durable] unless a planted error is on
+    pub disk: [Record; L], // the log found after a restart; `log[..durable]` unless a bug is planted
     pub disk_len: u8,
     pub durable: u8, // durable end
     pub matched: u8, // follower: end up to which the log is known to equal the leader's in this epoch
     pub hw: u8,
     pub passed: u8, // newest unclean epoch known; `hw` was learnt since, and is checkpointed with it
     pub hole: u8,   // offsets whose bytes are unreadable; their epochs are known from the epoch list
-    pub lost: bool, // the disk lost durable records and the controller has not been told yet
+    pub lost: bool, // the disk lost durable records, and the controller does not know yet
     // leader only
     pub start: u8, // epoch start offset
     pub acked: [u8; N],
-    pub request: Mask, // ISR last asked for in this partition epoch; 0 = none
+    pub request: Mask, // ISR last requested in this partition epoch; 0 = none
     pub request_add: u8,
     pub request_incarnation: u8,
-    pub asked: Mask, // every member asked for in this partition epoch: the maximal ISR is isr | asked
+    pub asked: Mask, // additions requested in this partition epoch; the maximal ISR is `isr | proposed`
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -204,27 +205,27 @@ pub struct State {
     pub reboots: u8,
     pub losses: u8,
     pub damages: u8,
-    pub dark: bool, // the power loss has been
-    pub dead: Mask, // never come back after it
-    pub due: bool,  // since then a removal fell due
-    pub cold: Mask, // seats at the power loss, with whole ends, of those that come back
-    // ghost: what was acknowledged with acks=all or shown to a consumer, and in which epoch first
+    pub dark: bool, // the total power loss has happened
+    pub dead: Mask, // brokers that never return after the power loss
+    pub due: bool,  // an ISR removal has become due since the power loss
+    pub cold: Mask, // returning brokers that were electable and had their disks at the power loss
+    // Ghost state: records acknowledged with acks=all or exposed to consumers, and the epoch that first committed each.
     pub committed: [Record; L],
     pub committed_len: u8,
     pub committed_epoch: [u8; L],
     pub unclean_at: u8,    // the epoch of the unclean election
-    pub avoidable: bool,   // a seat was alive and unfenced then
+    pub avoidable: bool,   // an electable replica was alive and unfenced at that election
     pub era: u8,           // the unclean epoch that `committed` counts from: set when its leader begins
-    pub past: [Record; L], // what was committed before it, by zombies too
+    pub past: [Record; L], // records committed in epochs before `era`, including by zombie leaders
     pub past_len: u8,
     pub violation: u8,
 }
 
 pub const V_DIVERGED: u8 = 1; // two different records committed at one offset
-pub const V_TRUNCATED: u8 = 2; // a truncation removed a committed record (on a seat, or in the epoch of the commit or later)
+pub const V_TRUNCATED: u8 = 2; // a committed record was truncated on an electable replica, or in or after its commit epoch
 pub const V_BELOW_HW: u8 = 4; // a truncation went below the replica's own HW
 pub const V_IMPOSSIBLE: u8 = 8; // a case that the rules call impossible happened
-pub const V_UNCLEAN: u8 = 16; // an unclean election lost a committed record that a live, unfenced seat had
+pub const V_UNCLEAN: u8 = 16; // an unclean election lost a committed record that a live, unfenced, electable replica had
 pub const V_HOLE: u8 = 32; // a hole was filled with another record, or its replica added to the ISR below HW
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -320,7 +321,7 @@ impl Model {
             r.epoch = 1;
             r.role = if b == 0 { Role::Leader } else { Role::Follower };
             if b >= c.replicas && !c.reassign {
-                *r = Replica { incarnation: 1, applied: NONE, ..Default::default() }; // takes no part
+                *r = Replica { incarnation: 1, applied: NONE, ..Default::default() }; // this broker is unused
             }
         }
         for a in c.prefix {
@@ -660,7 +661,7 @@ impl Model {
         true
     }
 
-    /// R2. A group write completes: everything so far is durable. (A crash keeps any longer prefix too.)
+    /// R2. Completes a flush, making the whole log durable. A crash may also keep any longer prefix than was flushed.
     fn flush(&self, s: &mut State, b: usize) -> bool {
         let volatile = self.bug(bug::TRUNCATE_VOLATILE);
         let r = &mut s.replica[b];
@@ -679,7 +680,7 @@ impl Model {
         true
     }
 
-    /// R3. An append: the batch at `base` (or none: the leader's log ends there), the epoch before it, HW.
+    /// R3. Builds an append with the batch at `base` (none at the log end), the preceding epoch and the HW.
     fn append_msg(&self, s: &State, l: usize, to: usize, base: u8) -> Msg {
         let r = &s.replica[l];
         let prev = if base == 0 { 0 } else { epoch_of(r.log[base as usize - 1]) };
@@ -692,7 +693,7 @@ impl Model {
         self.on_append(&mut t, *m) && t.replica[f] != s.replica[f]
     }
 
-    /// A parked append is worth a state only if it can differ from one sent directly.
+    /// Returns true if parking this append can lead to states that direct delivery cannot reach.
     fn may_park(&self, _s: &State, _f: usize, m: &Msg) -> bool {
         matches!(m, Msg::Append { record, .. } if *record != 0) || self.cfg.parked > 1
     }
@@ -790,7 +791,7 @@ impl Model {
         !self.cfg.q || on >= m.effective_min() || self.bug(bug::Q_SHRINK_UNCHECKED)
     }
 
-    /// R9. A request changes nothing but the maximal ISR, which only grows until a newer partition epoch
+    /// R9. Requests an ISR change. This affects only the maximal ISR, which cannot shrink until a newer partition epoch
     /// is applied.
     fn ask(&self, s: &mut State, l: usize, f: usize, add: bool) -> bool {
         let m = s.metadata[s.replica[l].applied as usize];
@@ -805,14 +806,14 @@ impl Model {
             r.request_add = NONE;
             r.request_incarnation = 0;
             if self.cfg.q {
-                r.asked |= bit(f); // here: asked to leave
+                r.asked |= bit(f); // under option Q, this set also tracks requested removals
             }
         }
         self.advance_hw(s, l);
         true
     }
 
-    /// Planted error only: the controller answered INELIGIBLE_REPLICA and the leader believes it is over.
+    /// Planted bug only: the leader forgets its request after an INELIGIBLE_REPLICA response.
     fn refused(&self, s: &mut State, l: usize) -> bool {
         let cur = *s.current();
         let r = &mut s.replica[l];
@@ -828,7 +829,8 @@ impl Model {
 
     // ---- the follower -------------------------------------------------------------------------
 
-    /// R4, R5, R6. Take, skip, or truncate; never from an older epoch; a truncation only on proof.
+    /// R4 to R6. Handles an append on a follower: accepts it, skips a duplicate, or truncates on a proven conflict.
+    /// Older epochs are rejected.
     fn on_append(&self, s: &mut State, msg: Msg) -> bool {
         let Msg::Append { to, epoch, unclean, base, prev, record, hw } = msg else { return false };
         let f = to as usize;
@@ -858,7 +860,7 @@ impl Model {
         let r = &mut s.replica[f];
         let at = base as usize;
         if base > r.len {
-            return true; // mismatch: answered with log end and epochs
+            return true; // mismatch: the follower reports its log end and epochs
         }
         let any = |r: &Replica, i: usize| has(r.hole, i) && self.bug(bug::HOLE_ANY);
         if base > 0 && epoch_of(r.log[at - 1]) != prev && !self.bug(bug::OFFSET_ONLY) && !any(r, at - 1) {
@@ -910,8 +912,8 @@ impl Model {
         let begun = s.unclean_at == s.era && r.epoch >= s.era;
         let seated = has(s.current().isr | s.current().elr, f) && begun;
         for i in to as usize..r.len as usize {
-            // A replica without a seat may follow a zombie for a while and drop what a newer epoch has
-            // committed without it; that loses nothing, and it gets the record back.
+            // A non-electable replica may follow a zombie leader and drop records that a newer epoch committed without
+            // it. Nothing is lost, since it receives them again.
             if i < s.committed_len as usize
                 && r.log[i] == s.committed[i]
                 && (seated || s.committed_epoch[i] <= r.epoch)
@@ -940,7 +942,7 @@ impl Model {
         }
     }
 
-    /// Planted error only (the proposal's form): obey a number.
+    /// Planted bug only: truncates to an offset given by the leader, without proof of a conflict.
     fn on_truncate_by_number(&self, s: &mut State, f: usize, epoch: u8, end: u8) -> bool {
         let r = &s.replica[f];
         if r.role != Role::Follower || epoch < r.epoch || end >= r.len {
@@ -962,7 +964,7 @@ impl Model {
         } else if self.bug(bug::ACK_PAST_HOLE) || self.bug(bug::HOLE_ANY) {
             r.durable.min(r.matched)
         } else {
-            r.durable.min(r.matched).min(r.hole.trailing_zeros() as u8) // R21
+            r.durable.min(r.matched).min(r.hole.trailing_zeros() as u8) // R21: acknowledge only up to the first hole
         }
     }
 
@@ -971,7 +973,7 @@ impl Model {
         Msg::Ack { from: f as u8, epoch: r.epoch, incarnation: r.incarnation, end: self.ack_end(s, f) }
     }
 
-    /// R22. The HW known from before an unclean epoch says nothing about the logs after it.
+    /// R22. Resets the HW on a newer unclean epoch, because the old HW says nothing about the logs after it.
     fn pass(&self, r: &mut Replica, unclean: u8) {
         if unclean > r.passed {
             r.passed = unclean;
@@ -982,7 +984,7 @@ impl Model {
         }
     }
 
-    /// R18. A hole is filled from any replica, zombie or without seat, that has this epoch at this offset.
+    /// R18. Fills a hole from any replica with the same epoch at that offset, even a zombie or non-electable one.
     fn repair(&self, s: &mut State, b: usize, from: usize, at: u8) -> bool {
         let (r, q) = (s.replica[b], s.replica[from]);
         let i = at as usize;
@@ -1018,7 +1020,7 @@ impl Model {
         let r = &mut s.replica[b];
         r.applied = to;
         if m.incarnation[b] != r.incarnation && !self.bug(bug::STALE_REGISTRATION) {
-            return true; // older than this process: gives no role
+            return true; // metadata from before this incarnation assigns no role
         }
         self.pass(r, m.unclean);
         let newer = m.leader_epoch > r.epoch || (r.role == Role::Unregistered && m.leader_epoch >= r.epoch);
@@ -1052,7 +1054,8 @@ impl Model {
         true
     }
 
-    /// Ghost. What of the committed the uncleanly elected leader has on disk as it begins stays committed.
+    /// Updates ghost state when an uncleanly elected leader starts: only the committed records on its disk stay
+    /// committed.
     fn begin_era(&self, s: &mut State, b: usize) {
         let r = s.replica[b];
         if s.unclean_at == s.era || r.epoch < s.unclean_at {
@@ -1070,7 +1073,7 @@ impl Model {
         s.committed_len = n as u8;
     }
 
-    /// R12. A process starts: what was durable is there, of the rest some prefix; no role, no memory.
+    /// R12. Restarts a broker with the first `keep` records, no role and no in-memory state.
     fn reboot(&self, s: &mut State, b: usize, keep: u8) -> bool {
         let old = s.replica[b];
         let mut r = Replica {
@@ -1089,7 +1092,7 @@ impl Model {
         r.hole = old.hole & (bit(n as usize) - 1);
         r.disk = r.log;
         r.disk_len = n;
-        r.durable = n; // recovery flushes what it read before it answers anyone
+        r.durable = n; // recovery flushes the recovered log before responding
         r.hw = old.hw.min(n); // the checkpointed HW
         r.epoch = if n == 0 { 0 } else { epoch_of(r.log[n as usize - 1]) };
         if self.bug(bug::STALE_REGISTRATION) || self.bug(bug::UNREGISTERED_FOLLOWS) {
@@ -1109,7 +1112,7 @@ impl Model {
 
     // ---- the controller -----------------------------------------------------------------------
 
-    /// R13. A silent broker is fenced and leaves the ISR.
+    /// R13. Fences an unresponsive broker and removes it from the ISR.
     fn fence(&self, s: &mut State, b: usize, choice: u8) -> bool {
         let mut m = *s.current();
         let seat = has(m.isr, b);
@@ -1118,8 +1121,8 @@ impl Model {
         self.commit(s, m, 0, choice, seat)
     }
 
-    /// R23. A broker is fenced, and its place in this ISR is left pending: no other member has echoed yet.
-    /// The leader stays, be it fenced; nothing of the partition changes.
+    /// R23. Fences a broker but leaves its ISR removal pending, because no other member has echoed yet. The partition
+    /// state is unchanged, even if the broker is the leader.
     fn fence_pending(&self, s: &mut State, b: usize) -> bool {
         let mut m = *s.current();
         m.fenced |= bit(b);
@@ -1127,8 +1130,9 @@ impl Model {
         m.pending() && self.commit(s, m, 0, 0, false)
     }
 
-    /// R23. `by`, unfenced, echoed after the removal fell due: the fenced leave; it leads if the leader left.
-    /// (If the last unfenced member falls due instead, `fence` or `register` fences all, and all stay.)
+    /// R23. Completes pending removals after the unfenced member `by` has echoed. `by` becomes leader if the leader was
+    /// removed. If the last unfenced member becomes due instead, `fence` or `register` fences all members and keeps
+    /// them in the ISR.
     fn settle(&self, s: &mut State, by: usize) -> bool {
         let mut m = *s.current();
         let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
@@ -1136,33 +1140,35 @@ impl Model {
             return false;
         }
         if has(m.fenced, m.leader as usize) {
-            m.leader = by as u8; // any unfenced member would do (`fence` allows each): a silent one costs a lease more
+            m.leader = by as u8; // any unfenced member is safe (see `fence`), but an unresponsive one costs another lease
         }
         self.commit(s, m, 0, 0, true)
     }
 
-    /// R20. Before an entry takes a place in the ISR, another member must be heard of; if none is within
-    /// a lease, all are silent and are fenced in this entry. Here: heard of = its registered process runs.
+    /// R20. Returns the brokers to fence along with `b`: the whole ISR if no other member responds within a lease. In
+    /// the model, a broker responds if its registered incarnation is running.
     fn fenced_with(&self, s: &State, m: &Meta, b: usize, unordered: u64) -> Mask {
         let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
         let heard = members(m.isr & !m.fenced & !bit(b)).any(lives);
         if heard || !has(m.isr, b) || self.cfg.q || self.bug(unordered) { bit(b) } else { bit(b) | m.isr }
     }
 
-    /// R13. The fenced leave the ISR if an unfenced member is left; if none is, all stay.
+    /// R13. Removes fenced members from the ISR, unless all members are fenced.
     fn drop_fenced(&self, m: &mut Meta) {
         if m.isr & !m.fenced != 0 && self.controller_shrinks(m) {
             m.isr &= !m.fenced;
         }
     }
 
-    /// Option Q: only a leader may shrink, who knows which members hold what.
+    /// Returns true if the controller may shrink the ISR. Under option Q only the leader may, since only it knows the
+    /// members' log ends.
     fn controller_shrinks(&self, m: &Meta) -> bool {
         !self.cfg.q || (self.bug(bug::Q_FENCE_SHRINKS) && size(m.isr) as u32 > m.effective_min())
     }
 
-    /// R14. A new incarnation: fenced first, so that a leader loses its epoch; a blank or older disk, or
-    /// one whose end is unproved, costs the seat in ISR and ELR, the last seat too. A known hole does not.
+    /// R14. Registers a new incarnation. The broker is fenced first, so that a leader loses its epoch. An empty or
+    /// older disk, or an unproven log end, removes it from the ISR and ELR, even as the last member. A known hole does
+    /// not.
     fn register(&self, s: &mut State, b: usize, choice: u8) -> bool {
         let mut m = *s.current();
         let member = has(m.isr, b);
@@ -1174,7 +1180,7 @@ impl Model {
                 return self.commit(s, m, 0, choice, false);
             }
             if !self.bug(bug::REGISTER_PENDING) {
-                return false; // R23: waits
+                return false; // R23: wait until the pending removal settles
             }
         }
         s.due |= s.dark && member;
@@ -1206,7 +1212,7 @@ impl Model {
         if self.bug(bug::REMEMBERED) && !lost && has(s.current().isr, b) {
             m.elr |= bit(b);
         }
-        // The broker will apply what follows its own registration only.
+        // The broker applies metadata only from its own registration onwards.
         if s.replica[b].applied == NONE {
             s.replica[b].applied = s.versions - 1;
         }
@@ -1219,8 +1225,8 @@ impl Model {
         true
     }
 
-    /// R9. AlterPartition: refused unless leader epoch, partition epoch and the added member's
-    /// incarnation are current and the member is not fenced.
+    /// R9. Handles AlterPartition. It is rejected unless the leader epoch, partition epoch and added member's
+    /// incarnation are current and that member is unfenced.
     fn on_alter(&self, s: &mut State, msg: Msg) -> bool {
         let Msg::Alter { from, epoch, pepoch, isr, add, incarnation } = msg else { return false };
         let mut m = *s.current();
@@ -1228,7 +1234,7 @@ impl Model {
             return false;
         }
         if isr & !m.replicas != 0 || (self.cfg.pending && m.pending() && !self.bug(bug::ALTER_PENDING)) {
-            return false; // R23: waits
+            return false; // R23: wait until the pending removal settles
         }
         if add != NONE {
             if has(m.fenced, add as usize) {
@@ -1254,13 +1260,13 @@ impl Model {
         }
         let taken = self.commit(s, m, 0, 0, false);
         if taken && s.dark && !s.due && !self.bug(bug::IN_FLIGHT_STRICT) {
-            s.cold &= s.current().isr | s.current().elr; // as if taken before the power loss
+            s.cold &= s.current().isr | s.current().elr; // counts as accepted before the power loss
         }
         taken
     }
 
-    /// R15, R16. ELR and leader follow from the new ISR, fencing and replica set; then one record.
-    /// `settle`: the entry takes the places of the fenced (R13); else they stay as they are (R23).
+    /// R15, R16. Derives the ELR and leader from the new ISR, fencing and replica set, and commits them as one record.
+    /// If `settle` is true, fenced members leave the ISR (R13); otherwise they stay pending (R23).
     fn commit(&self, s: &mut State, mut m: Meta, gone: Mask, choice: u8, settle: bool) -> bool {
         let old = *s.current();
         let once = (old.isr | old.elr) & m.replicas & !gone;
@@ -1319,7 +1325,7 @@ impl Model {
         self.push(s, m)
     }
 
-    /// R22. Any unfenced replica, if no seat can lead; the old seats are void.
+    /// R22. Returns true if an unclean election is allowed: no ISR or ELR member is unfenced.
     fn may_be_unclean(&self, m: &Meta) -> bool {
         (m.isr | m.elr) & !m.fenced == 0 || self.bug(bug::UNCLEAN_EARLY)
     }
@@ -1356,7 +1362,8 @@ impl Model {
         true
     }
 
-    /// Option Q. `heard` have applied the election's epoch and reported (last epoch, durable end).
+    /// Option Q: elects `best` among the members in `heard`, which have applied the election's epoch and reported their
+    /// last epoch and durable end.
     fn q_elect(&self, s: &mut State, heard: Mask, best: usize) -> bool {
         let cur = *s.current();
         let promised = |b: usize| {

@@ -1,4 +1,4 @@
-//! States that differ only in the names of the brokers are one state.
+//! Symmetry reduction: states that differ only by a permutation of broker ids have the same hash.
 
 use std::hash::{Hash, Hasher};
 
@@ -26,7 +26,7 @@ impl Mix {
 
 impl State {
     fn digest(&self, p: &[usize; N]) -> u64 {
-        // p[i] = which broker is called i
+        // `p[i]` is the broker that gets id `i`.
         let mut name = [0u8; 8];
         for i in 0..N {
             name[p[i]] = i as u8;

@@ -1,4 +1,4 @@
-//! Groups as a whole: described, listed, deleted.
+//! Admin requests that describe, list and delete groups.
 
 use std::collections::BTreeSet;
 

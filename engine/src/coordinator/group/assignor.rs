@@ -1,41 +1,41 @@
-//! Which member of a consumer group gets which partitions: the assignors that run on the broker (KIP-848).
+//! Broker-side partition assignors for consumer groups (KIP-848).
 //!
-//! Pure functions of the members' subscriptions, the topics, and the present targets. Invariant: every
-//! partition of a topic that anybody has subscribed to goes to exactly one of its subscribers.
+//! An assignor is a pure function of the subscriptions, the topics and the current target assignments. Invariant: every
+//! partition of a subscribed topic is assigned to exactly one of its subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::coordinator::Topics;
 use crate::protocol::Uuid;
 
-/// Partitions by topic id; no topic without partitions.
+/// Assigned partitions by topic id. No set is empty.
 pub type Assignment = BTreeMap<Uuid, BTreeSet<i32>>;
 
-/// An assignor.
+/// A broker-side partition assignment strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Assignor {
-    /// Each member gets as many partitions as any other, and keeps what it has as far as that allows.
+    /// Gives all members the same number of partitions, keeping existing assignments where balance allows.
     Uniform,
-    /// Each topic is cut into ranges, in the order of the members, so that equal partitions of topics meet.
+    /// Splits each topic into contiguous ranges in member order, so that co-partitioned topics stay aligned.
     Range,
 }
 
-/// A member as assignors see it.
+/// The assignor's view of a group member.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Subscriber<'a> {
-    /// Its id.
+    /// The member id.
     pub id: &'a str,
-    /// Its instance id, if it is static.
+    /// The group instance id of a static member.
     pub instance_id: Option<&'a str>,
-    /// What it was to have until now.
+    /// The member's previous target assignment.
     pub target: Option<&'a Assignment>,
 }
 
-/// Who has subscribed to each topic: places among the members, in order.
+/// The subscribers of each topic, as ascending indexes into the member list.
 pub(crate) type Subscribers<'a> = BTreeMap<&'a str, Vec<usize>>;
 
 impl Assignor {
-    /// The assignor of that name.
+    /// Parses an assignor name. Returns `None` if the name is unknown.
     pub(crate) fn from_name(name: &str) -> Option<Assignor> {
         match name {
             "uniform" => Some(Assignor::Uniform),
@@ -44,7 +44,7 @@ impl Assignor {
         }
     }
 
-    /// Its name.
+    /// Returns the name used in configs and requests.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Assignor::Uniform => "uniform",
@@ -52,14 +52,14 @@ impl Assignor {
         }
     }
 
-    /// Everybody's partitions. The members are in the order of their ids.
+    /// Returns one assignment per member, in the order of `members`, which must be sorted by member id.
     pub(crate) fn assign(
         self,
         members: &[Subscriber<'_>],
         subscribers: Subscribers<'_>,
         topics: &Topics,
     ) -> Vec<Assignment> {
-        assert!(members.is_sorted_by_key(|member| member.id), "ties are broken by id");
+        assert!(members.is_sorted_by_key(|member| member.id), "members must be sorted by id, which breaks ties");
         // Topics that do not exist (yet) have nothing to assign.
         let known: Vec<TopicToAssign> = subscribers
             .into_iter()
@@ -75,7 +75,7 @@ impl Assignor {
         let mut assigned = vec![Assignment::new(); members.len()];
         for (topic, owners) in known.iter().zip(given) {
             for (member, partitions) in owners {
-                assert!(!partitions.is_empty(), "an owner has some");
+                assert!(!partitions.is_empty(), "an owner has at least one partition");
                 assigned[member].insert(topic.id, partitions);
             }
         }
@@ -86,15 +86,15 @@ impl Assignor {
 struct TopicToAssign {
     id: Uuid,
     partitions: i32,
-    /// Its subscribers.
+    /// Indexes of the members that subscribe to the topic.
     members: Vec<usize>,
 }
 
-/// A topic's partitions, by who has them.
+/// A topic's partitions, keyed by the index of the member that owns them.
 type Owners = BTreeMap<usize, BTreeSet<i32>>;
 
 fn range(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
-    // Static members first, by instance, so that a restart changes nothing.
+    // Sort static members first, by instance id, so that restarting one does not change the assignment.
     let mut order: Vec<usize> = (0..members.len()).collect();
     order.sort_by_key(|member| {
         let Subscriber { id, instance_id, .. } = members[*member];
@@ -118,9 +118,9 @@ fn range(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
     topics.iter().map(cut).collect()
 }
 
-/// What everybody has so far.
+/// A group assignment under construction.
 struct Draft {
-    /// By topic.
+    /// The partition owners of each topic, by topic index.
     given: Vec<Owners>,
     /// How many partitions each member has.
     load: Vec<usize>,
@@ -132,10 +132,10 @@ impl Draft {
         self.load[member] += 1;
     }
 
-    /// Takes any partition of the topic; the highest.
+    /// Removes and returns the member's highest-numbered partition of the topic.
     fn take(&mut self, member: usize, topic: usize) -> i32 {
-        let partitions = self.given[topic].get_mut(&member).expect("an owner has one");
-        let partition = partitions.pop_last().expect("an owner has one");
+        let partitions = self.given[topic].get_mut(&member).expect("the member owns partitions of this topic");
+        let partition = partitions.pop_last().expect("an owner has at least one partition");
         if partitions.is_empty() {
             self.given[topic].remove(&member);
         }
@@ -144,8 +144,9 @@ impl Draft {
     }
 }
 
-/// Keeps what fits, gives out the rest to whoever has least, and then evens out. Loads end up no further apart
-/// than subscriptions force them to: with equal subscriptions by one at most.
+/// The uniform assignor. Keeps the previous assignments that are still valid, gives the remaining partitions to the
+/// least loaded members, and then rebalances. Partition counts differ only as much as the subscriptions require: by at
+/// most one if all subscriptions are equal.
 fn uniform(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
     let mut draft = Draft { given: vec![Owners::new(); topics.len()], load: vec![0; members.len()] };
     let mut free: Vec<BTreeSet<i32>> = topics.iter().map(|topic| (0..topic.partitions).collect()).collect();
@@ -185,8 +186,8 @@ fn give_out(draft: &mut Draft, place: usize, topic: &TopicToAssign, free: &BTree
     }
 }
 
-/// Moves partitions of the topic from who has most to who has least until no move helps. Whether it has moved any. Each
-/// move makes the sum of the loads' squares smaller, so that they end.
+/// Moves partitions of the topic from the most loaded owner to the least loaded subscriber until no move improves the
+/// balance. Returns true if any moved. Terminates because each move reduces the sum of the squared loads.
 fn even_out(draft: &mut Draft, place: usize, topic: &TopicToAssign) -> bool {
     let mut moved = false;
     loop {
@@ -245,20 +246,20 @@ mod tests {
         assigned.values().map(|all| all.values().map(BTreeSet::len).sum()).collect()
     }
 
-    /// Each partition has one owner, who has subscribed to it.
+    /// Asserts that each partition has exactly one owner, which subscribes to its topic.
     fn check(members: &BTreeMap<String, Member>, topics: &Topics, assigned: &BTreeMap<String, Assignment>) {
         let mut owned = BTreeSet::new();
         for (id, all) in assigned {
             for (topic, partitions) in all {
-                let name = topics.name(*topic).expect("a topic that exists");
-                assert!(members[id].topics.contains(name), "{id} did not ask for {name}");
+                let name = topics.name(*topic).expect("assigned topics exist");
+                assert!(members[id].topics.contains(name), "{id} is not subscribed to {name}");
                 assert!(!partitions.is_empty());
-                assert!(partitions.iter().all(|partition| owned.insert((*topic, *partition))), "one owner each");
+                assert!(partitions.iter().all(|partition| owned.insert((*topic, *partition))), "each partition has only one owner");
             }
         }
         let wanted: BTreeSet<&str> = members.values().flat_map(|member| &member.topics).map(String::as_str).collect();
         let all: usize = wanted.iter().filter_map(|name| topics.get(name)).map(|topic| topic.partitions as usize).sum();
-        assert_eq!(owned.len(), all, "nothing is left over");
+        assert_eq!(owned.len(), all, "every partition is assigned");
     }
 
     #[test]
@@ -292,13 +293,13 @@ mod tests {
         assert_eq!(sizes(&three), [4, 4, 4]);
         for id in ["a", "b"] {
             let kept = three[id].iter().all(|(topic, all)| all.is_subset(&two[id][topic]));
-            assert!(kept, "{id} keeps four of its six and gets nothing else");
+            assert!(kept, "{id} keeps four of its six partitions and gains none");
         }
         keep(&mut members, &three);
         members.remove("a");
         let again = assign(Assignor::Uniform, &members, &topics);
         check(&members, &topics, &again);
-        assert!(three["b"].iter().all(|(topic, all)| all.is_subset(&again["b"][topic])), "b only gains");
+        assert!(three["b"].iter().all(|(topic, all)| all.is_subset(&again["b"][topic])), "member b loses no partitions");
         assert_eq!(sizes(&again), [6, 6]);
     }
 
@@ -324,13 +325,13 @@ mod tests {
                 check(&members, &topics, &assigned);
                 if assignor == Assignor::Uniform && equal {
                     let sizes = sizes(&assigned);
-                    let most = sizes.iter().max().expect("members");
-                    assert!(most - sizes.iter().min().expect("members") <= 1, "{sizes:?}");
+                    let most = sizes.iter().max().expect("the group has members");
+                    assert!(most - sizes.iter().min().expect("the group has members") <= 1, "{sizes:?}");
                 }
-                // Targets that are out of date in every way do no harm.
+                // Stale target assignments must not break the next assignment.
                 let keys: Vec<String> = members.keys().cloned().collect();
                 for (id, other) in keys.iter().zip(keys.iter().rev()) {
-                    members.get_mut(id).expect("a member").target = assigned[other].clone();
+                    members.get_mut(id).expect("the member exists").target = assigned[other].clone();
                 }
             }
         }

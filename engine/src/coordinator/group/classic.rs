@@ -1,17 +1,23 @@
-//! A group of the classic protocol: members join, their leader assigns, all of them sync, and then heartbeat.
+//! A group that uses the classic protocol: members join, the leader computes the assignment, and all members sync and
+//! then send heartbeats.
 //!
-//! The transitions (Kafka's `ClassicGroupState`):
+//! State transitions (Kafka's `ClassicGroupState`):
 //!
 //! ```text
-//! Empty ──first join──▶ PreparingRebalance ──all have joined, or time is up──▶ CompletingRebalance
-//!   ▲                     ▲        │                                              │        │
-//!   └──nobody is left─────┼────────┘◀──a join, a leave or a lost member───────────┘        │ the leader syncs
-//!                         └─────────────a join, a leave or a lost member──── Stable ◀──────┘
+//! Empty               ──first join──────────────────▶ PreparingRebalance
+//! PreparingRebalance  ──all joined, or timeout──────▶ CompletingRebalance
+//! PreparingRebalance  ──no members left─────────────▶ Empty
+//! CompletingRebalance ──leader syncs────────────────▶ Stable
+//! CompletingRebalance ──join, leave, member timeout─▶ PreparingRebalance
+//! Stable              ──join, leave, member timeout─▶ PreparingRebalance
 //! ```
 //!
-//! Invariants: a member has at most one join and one sync waiting; a generation's assignment is in the log
-//! before any member hears of it; what the log holds is the last completed generation. Assignments and the
-//! members' metadata are the clients' own, and are opaque here except for the topics of a consumer.
+//! Invariants:
+//! - A member has at most one pending JoinGroup and one pending SyncGroup.
+//! - A generation's assignment is in the log before any member receives it.
+//! - The log holds the last completed generation.
+//!
+//! Assignments and member metadata are opaque bytes, except that a consumer's subscribed topics are parsed.
 
 mod join;
 
@@ -34,23 +40,23 @@ use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse}
 use crate::protocol::value::{decode_value, encode_key, encode_value};
 use crate::protocol::{DecodeError, Decoder, ErrorCode, Message, Str};
 
-/// The protocol type of consumers, whose metadata is understood here.
+/// The protocol type of consumers, the only type whose member metadata the coordinator parses.
 pub(crate) const CONSUMER: &str = "consumer";
-/// The value's version without tagged fields, which older brokers read too.
+/// The `GroupMetadataValue` version to write. It has no tagged fields, so older brokers can read it.
 const VALUE_VERSION: i16 = 3;
-/// From this version on a new member must come back with the id that it is given.
+/// First JoinGroup version in which a new member gets MEMBER_ID_REQUIRED and must rejoin with its new id.
 pub(super) const NEEDS_KNOWN_MEMBER: i16 = 4;
-/// From this version on a static leader that comes back may skip its assignment.
+/// First JoinGroup version in which a returning static leader can be told to skip the assignment.
 const SKIPS_ASSIGNMENT: i16 = 9;
-/// How long a new member's join may wait before the member counts as gone: it does not heartbeat yet.
+/// How long a new member's JoinGroup may stay pending before the member is removed. New members send no heartbeats yet.
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 
-/// Where a group is in the protocol.
+/// The rebalance state of a classic group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It has no members; it may have offsets.
+    /// The group has no members, but may have committed offsets.
     Empty,
-    /// Members are joining.
+    /// The group is waiting for members to join.
     PreparingRebalance,
     /// Members wait for the leader's assignment.
     CompletingRebalance,
@@ -59,7 +65,7 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Kafka's name of the state.
+    /// Returns Kafka's name for the state.
     pub(crate) fn name(self) -> &'static str {
         match self {
             State::Empty => "Empty",
@@ -70,20 +76,20 @@ impl State {
     }
 }
 
-/// A member.
+/// A member of a classic group.
 #[derive(Debug, Clone)]
 pub(crate) struct Member {
-    /// The instance that it is, if it is static.
+    /// The group instance id of a static member.
     pub instance_id: Option<String>,
-    /// Its client.
+    /// The member's client id and host.
     pub client: Client,
-    /// How long it may take to join, in milliseconds.
+    /// How long the member may take to rejoin during a rebalance, in milliseconds.
     pub rebalance_timeout_ms: i32,
-    /// How long it may be silent, in milliseconds.
+    /// How long the member may go without a heartbeat, in milliseconds.
     pub session_timeout_ms: i32,
-    /// The protocols that it supports, the one that it prefers first, with its metadata for each.
+    /// The supported protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
-    /// What the leader assigned to it.
+    /// The serialized assignment that the leader gave this member.
     pub assignment: Bytes,
     is_new: bool,
     session_deadline: u64,
@@ -92,8 +98,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// A member that is there already; its session begins now. The timeouts are those of a rebalance and of
-    /// the session, in milliseconds.
+    /// Restores an existing member, with a session that starts at `now_ms`.
     pub(crate) fn known(
         instance_id: Option<String>,
         client: Client,
@@ -120,7 +125,8 @@ impl Member {
         self.protocols.iter().find(|(name, _)| name == protocol).map_or(Bytes::new(), |(_, metadata)| metadata.clone())
     }
 
-    /// When it counts as lost. One whose request waits here is not silent, unless it never heard its id.
+    /// Returns when the member's session expires. `None` while an established member has a pending JoinGroup or
+    /// SyncGroup; a new member always has a deadline.
     fn deadline(&self) -> Option<u64> {
         let waits = self.joining.is_some() || self.syncing.is_some();
         (self.is_new || !waits).then_some(self.session_deadline)
@@ -134,12 +140,12 @@ impl Member {
     }
 }
 
-/// When the joins are complete whoever is missing.
+/// The time at which the join phase ends, even if some members have not joined.
 #[derive(Debug, Clone, Copy)]
 enum JoinDeadline {
-    /// A new group waits for others to come; each that comes gives it as much time again, up to `remaining_ms`.
+    /// The initial rebalance delay of a new group. New members extend it, by up to `remaining_ms` in total.
     Initial { at: u64, delay_ms: u64, remaining_ms: u64 },
-    /// The members' rebalance timeout.
+    /// The end of the members' rebalance timeout.
     Final { at: u64 },
 }
 
@@ -151,7 +157,7 @@ impl JoinDeadline {
     }
 }
 
-/// A group.
+/// A group that uses the classic JoinGroup/SyncGroup protocol.
 #[derive(Debug, Clone)]
 pub(crate) struct ClassicGroup {
     id: String,
@@ -165,23 +171,23 @@ pub(crate) struct ClassicGroup {
     members: BTreeMap<String, Member>,
     /// Member ids by instance id.
     instances: BTreeMap<String, String>,
-    /// Ids that were given out and whose owner has not come back yet, with the time when they lapse.
+    /// Member ids returned with MEMBER_ID_REQUIRED whose clients have not rejoined yet, with their expiry times.
     pending_joins: BTreeMap<String, u64>,
     pending_syncs: BTreeSet<String>,
     join_deadline: Option<JoinDeadline>,
     sync_deadline: Option<u64>,
     new_member_added: bool,
-    /// The topics that its consumers have subscribed to, if that is known.
+    /// The topics that the members subscribe to, or `None` if unknown.
     subscribed: Option<BTreeSet<String>>,
-    /// The value of its record in the log, if it has one: the last stable generation, or what became of it.
+    /// The value of the group's latest log record, if any. It describes the last completed generation.
     recorded: Option<Bytes>,
 }
 
-/// The error of a member's request that names what is not, or not any more.
+/// The result of validating a member's request against the group's state.
 type Check = Result<(), ErrorCode>;
 
 impl ClassicGroup {
-    /// A group without members.
+    /// Creates an empty group.
     pub(crate) fn new(id: &str) -> ClassicGroup {
         ClassicGroup {
             id: id.to_owned(),
@@ -204,10 +210,10 @@ impl ClassicGroup {
         }
     }
 
-    /// The group that a record's value holds. Its members' sessions begin with [`ClassicGroup::loaded`].
+    /// Restores a group from the value of its log record. Member sessions start in [`ClassicGroup::on_loaded`].
     ///
     /// # Errors
-    /// If the value cannot be read.
+    /// Fails if the value cannot be decoded.
     pub(crate) fn from_record(id: &str, recorded: &[u8]) -> Result<ClassicGroup, DecodeError> {
         let value: GroupMetadataValue<'_> = decode_value(recorded)?;
         let mut group = ClassicGroup::new(id);
@@ -234,14 +240,14 @@ impl ClassicGroup {
             );
             group.members.insert(member.member_id.to_string(), known);
         }
-        // From what is left: a record that somebody else wrote may name a member twice.
+        // Build the index from the deduplicated members: a record from another writer may list a member twice.
         let instances = group.members.iter().filter_map(|(id, member)| Some((member.instance_id.clone()?, id.clone())));
         group.instances = instances.collect();
         group.subscribed = group.compute_subscribed();
         Ok(group)
     }
 
-    /// About what it takes in memory besides its id, in bytes.
+    /// Returns the group's estimated memory use in bytes, excluding the group id.
     pub(crate) fn memory_bytes(&self) -> usize {
         let members = self.members.iter().map(|(id, member)| {
             let protocols = member.protocols.iter().map(|(name, metadata)| name.len() + metadata.len());
@@ -252,7 +258,7 @@ impl ClassicGroup {
         members.chain(pending).sum::<usize>() + self.recorded.as_ref().map_or(0, Bytes::len)
     }
 
-    /// A stable group of consumers that were members of a group of the other protocol.
+    /// Creates a stable group from the members of a consumer group that is being downgraded.
     pub(crate) fn of_members(
         id: &str,
         generation: i32,
@@ -272,7 +278,7 @@ impl ClassicGroup {
         group
     }
 
-    /// Such a group is kept as it is, and then has its members join unless they need not.
+    /// Persists a group created by a downgrade, and starts a rebalance unless `is_stable`.
     pub(crate) fn begin(mut self, turn: &mut Turn<'_, '_>, is_stable: bool) -> ClassicGroup {
         self.persist(turn);
         if !is_stable {
@@ -281,22 +287,22 @@ impl ClassicGroup {
         self
     }
 
-    /// Its id.
+    /// Returns the group id.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// Its generation.
+    /// Returns the current generation id.
     pub(crate) fn generation(&self) -> i32 {
         self.generation
     }
 
-    /// Its members by id.
+    /// Returns the members, keyed by member id.
     pub(crate) fn members(&self) -> &BTreeMap<String, Member> {
         &self.members
     }
 
-    /// Whoever waits for the group's next step is told that there is none.
+    /// Fails all pending JoinGroup and SyncGroup requests with `error`.
     pub(crate) fn fail_waiting(&mut self, turn: &mut Turn<'_, '_>, error: ErrorCode) {
         for (id, member) in &mut self.members {
             if let Some(ticket) = member.joining.take() {
@@ -308,24 +314,24 @@ impl ClassicGroup {
         }
     }
 
-    /// Its members' sessions begin now.
+    /// Starts the members' session timers after log replay.
     pub(crate) fn loaded(&mut self, now_ms: u64) {
         for member in self.members.values_mut() {
             member.session_deadline = now_ms + millis(member.session_timeout_ms);
         }
     }
 
-    /// Its state.
+    /// Returns the group's rebalance state.
     pub(crate) fn state(&self) -> State {
         self.state
     }
 
-    /// What its members are: "consumer", "connect" or another; none for a group that only has offsets.
+    /// Returns the protocol type, such as "consumer" or "connect". `None` for a group that only stores offsets.
     pub(crate) fn protocol_type(&self) -> Option<&str> {
         self.protocol_type.as_deref()
     }
 
-    /// Whether nothing would be lost with it but offsets.
+    /// Returns true if the group has never had members and has no pending joins, so only its offsets are worth keeping.
     pub(crate) fn is_blank(&self) -> bool {
         self.state == State::Empty
             && self.generation == 0
@@ -333,7 +339,7 @@ impl ClassicGroup {
             && self.pending_joins.is_empty()
     }
 
-    /// When it wants [`ClassicGroup::tick`].
+    /// Returns when [`ClassicGroup::tick`] should next be called.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let members = self.members.values().filter_map(Member::deadline);
         let pending = self.pending_joins.values().copied();
@@ -351,13 +357,13 @@ impl ClassicGroup {
             State::Empty | State::CompletingRebalance => &[State::PreparingRebalance],
             State::Stable => &[State::CompletingRebalance],
         };
-        assert!(from.contains(&self.state), "{}: no way leads from {:?} to {to:?}", self.id, self.state);
+        assert!(from.contains(&self.state), "group {}: invalid state transition from {:?} to {to:?}", self.id, self.state);
         self.previous = self.state;
         self.state = to;
         self.state_timestamp = Some(wall_clock_ms);
     }
 
-    /// Whether the member is who it says, under the instance id that it says.
+    /// Checks that the member exists and that it owns `instance_id`, if one is given.
     fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Check {
         if let Some(instance_id) = instance_id {
             match self.instances.get(instance_id) {
@@ -369,7 +375,7 @@ impl ClassicGroup {
         if self.members.contains_key(member_id) { Ok(()) } else { Err(ErrorCode::UnknownMemberId) }
     }
 
-    /// Whether a member that supports these can be with those who are there.
+    /// Returns true if a joining member has the group's protocol type and shares a protocol with all current members.
     fn supports(&self, protocol_type: &str, protocols: &[JoinGroupRequestProtocol<'_>]) -> bool {
         if self.state == State::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
@@ -387,7 +393,7 @@ impl ClassicGroup {
         self.pending_joins.is_empty() && self.members.values().all(|member| member.joining.is_some())
     }
 
-    /// The members' metadata, for the leader.
+    /// Returns the member list, with metadata, for the leader's JoinGroup response.
     fn members_for_leader(&self) -> Vec<JoinGroupResponseMember<'static>> {
         let protocol = self.protocol.as_deref().unwrap_or_default();
         let member = |(id, member): (&String, &Member)| JoinGroupResponseMember {
@@ -398,7 +404,7 @@ impl ClassicGroup {
         self.members.iter().map(member).collect()
     }
 
-    /// The answer to a join of the current generation.
+    /// Builds a successful JoinGroup response for the current generation.
     fn joined(&self, member_id: &str, members: Vec<JoinGroupResponseMember<'static>>) -> JoinGroupResponse<'static> {
         JoinGroupResponse {
             generation_id: self.generation,
@@ -412,9 +418,10 @@ impl ClassicGroup {
     }
 }
 
-/// Syncing, heartbeats, leaving.
+/// SyncGroup, Heartbeat and LeaveGroup.
 impl ClassicGroup {
-    /// A member asks for its assignment; the leader brings all of them.
+    /// Handles SyncGroup, which returns a member's assignment. The leader's request supplies the assignments of all
+    /// members.
     pub(crate) fn sync(&mut self, turn: &mut Turn<'_, '_>, ticket: Ticket, request: &SyncGroupRequest<'_>) {
         let member_id = &*request.member_id;
         let is_other =
@@ -452,7 +459,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The leader has assigned: the generation is complete.
+    /// Stores the leader's assignments, completes the generation and responds to the pending SyncGroup requests.
     fn assign(&mut self, turn: &mut Turn<'_, '_>, request: &SyncGroupRequest<'_>) {
         let by_member: BTreeMap<&str, &[u8]> =
             request.assignments.iter().map(|assigned| (&*assigned.member_id, &*assigned.assignment)).collect();
@@ -495,7 +502,7 @@ impl ClassicGroup {
         }
     }
 
-    /// A member says that it lives.
+    /// Handles Heartbeat: extends the member's session and returns the error code of the response.
     pub(crate) fn heartbeat(&mut self, now_ms: u64, request: &HeartbeatRequest<'_>) -> ErrorCode {
         let member_id = &*request.member_id;
         if let Err(error) = self.check_member(member_id, request.group_instance_id.as_deref()) {
@@ -518,7 +525,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Members leave, or are made to by instance id.
+    /// Handles LeaveGroup. Members are identified by member id or by group instance id.
     pub(crate) fn leave(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -562,7 +569,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Removes a member and tells it so if it waits.
+    /// Removes a member and fails its pending requests with UNKNOWN_MEMBER_ID.
     fn remove_answered(&mut self, turn: &mut Turn<'_, '_>, member_id: &str) {
         let Some(member) = self.remove(member_id) else { return };
         if let Some(ticket) = member.joining {
@@ -585,7 +592,7 @@ impl ClassicGroup {
         Some(member)
     }
 
-    /// Somebody is gone.
+    /// Starts a rebalance after a member was removed, or completes the join phase if all others have joined.
     fn go_on_without(&mut self, turn: &mut Turn<'_, '_>) {
         match self.state {
             State::Empty => {}
@@ -594,7 +601,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Does what is due.
+    /// Processes expired sessions, pending member ids, and the join and sync deadlines.
     pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) {
         let now_ms = turn.context.now_ms;
         let pending = self.pending_joins.len();
@@ -603,7 +610,7 @@ impl ClassicGroup {
         let lost: Vec<_> =
             self.members.iter().filter(|(_, member)| is_lost(member)).map(|(id, _)| id.clone()).collect();
         for member_id in &lost {
-            tracing::info!(group = self.id, member = member_id, "a member was silent for too long and is removed");
+            tracing::info!(group = self.id, member = member_id, "session timed out; removing the member from the group");
             self.remove_answered(turn, member_id);
         }
         if !lost.is_empty() || self.pending_joins.len() < pending {
@@ -617,7 +624,8 @@ impl ClassicGroup {
         }
     }
 
-    /// An id that lapsed was no member: only joins may wait for it.
+    /// Continues after members or pending member ids expired. An expired pending id starts no rebalance, but may
+    /// unblock the join phase.
     fn go_on_without_lost(&mut self, turn: &mut Turn<'_, '_>, members_too: bool) {
         if members_too {
             self.go_on_without(turn);
@@ -626,7 +634,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Members that joined and did not sync are out.
+    /// Removes members that joined but did not send SyncGroup in time, and starts a new rebalance.
     fn on_sync_deadline(&mut self, turn: &mut Turn<'_, '_>) {
         self.sync_deadline = None;
         let late = std::mem::take(&mut self.pending_syncs);
@@ -638,12 +646,13 @@ impl ClassicGroup {
     }
 }
 
-/// Offsets.
+/// Offset validation and retention.
 impl ClassicGroup {
-    /// Whether a commit is by a member of this generation, or by somebody outside while there are no members.
+    /// Validates an offset commit. It must come from a member of the current generation. A commit without member
+    /// information is accepted if the group is empty or the commit is transactional.
     ///
     /// # Errors
-    /// Kafka's answer otherwise.
+    /// Returns the Kafka error code for the response.
     pub(crate) fn check_commit(
         &self,
         member_id: &str,
@@ -666,24 +675,24 @@ impl ClassicGroup {
         } else if !is_transactional && self.state != State::Empty {
             return Err(ErrorCode::UnknownMemberId);
         }
-        // The member knows of the new generation already, but not yet of its assignment.
+        // The member knows the new generation but has not received its assignment yet.
         if !is_transactional && self.state == State::CompletingRebalance {
             return Err(ErrorCode::RebalanceInProgress);
         }
         Ok(())
     }
 
-    /// A member that commits lives.
+    /// Treats an offset commit as a heartbeat of the member.
     pub(crate) fn on_commit(&mut self, now_ms: u64, member_id: &str) {
         if matches!(self.state, State::Stable | State::PreparingRebalance) {
             self.touch(now_ms, member_id);
         }
     }
 
-    /// Whether offsets may be deleted one by one.
+    /// Checks whether OffsetDelete is allowed for this group.
     ///
     /// # Errors
-    /// NON_EMPTY_GROUP if the members' subscriptions are not known here.
+    /// NON_EMPTY_GROUP if the group has members that are not consumers, whose subscriptions are unknown.
     pub(crate) fn check_offset_delete(&self) -> Check {
         match self.state {
             State::Empty => Ok(()),
@@ -692,7 +701,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether a member reads the topic, or may for all that is known.
+    /// Returns true if a member subscribes to `topic`, or if the consumers' subscriptions are unknown.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         match &self.subscribed {
             Some(topics) => topics.contains(topic),
@@ -700,7 +709,8 @@ impl ClassicGroup {
         }
     }
 
-    /// When the retention of an offset began that was committed then; `None` while it does not run.
+    /// Returns when the retention period began for an offset committed at `commit_timestamp`, or `None` if the offset
+    /// cannot expire in the group's current state.
     pub(crate) fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match (&self.protocol_type, self.state) {
             (None, _) => Some(commit_timestamp),
@@ -726,9 +736,9 @@ impl ClassicGroup {
     }
 }
 
-/// What others are told, and the log.
+/// DescribeGroups and persistence.
 impl ClassicGroup {
-    /// The group for DescribeGroups.
+    /// Builds the group's entry in a DescribeGroups response.
     pub(crate) fn describe(&self) -> DescribedGroup<'static> {
         let is_stable = self.state == State::Stable;
         let protocol = self.protocol.as_deref().filter(|_| is_stable).unwrap_or_default();
@@ -750,12 +760,13 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether no record can hold the group as it is.
+    /// Returns true if the group's metadata exceeds the maximum record size.
     fn is_too_large(&self, turn: &Turn<'_, '_>) -> bool {
         self.record_bytes() > turn.context.largest_record
     }
 
-    /// Whether none can if the member joins again like this.
+    /// Returns true if `member` rejoining with `request` would grow the group's metadata beyond the maximum record
+    /// size.
     pub(super) fn is_too_large_with(&self, turn: &Turn<'_, '_>, member: &str, request: &JoinGroupRequest<'_>) -> bool {
         let protocol = self.protocol.as_deref().unwrap_or_default();
         let joined = request.protocols.iter().find(|joined| *joined.name == *protocol);
@@ -764,7 +775,7 @@ impl ClassicGroup {
         after > turn.context.largest_record.max(self.record_bytes())
     }
 
-    /// What the group's record takes, at most, in bytes.
+    /// Returns an upper estimate of the size of the group's record, in bytes.
     fn record_bytes(&self) -> usize {
         let protocol = self.protocol.as_deref().unwrap_or_default();
         let members = self.members.iter().map(|(id, member)| {
@@ -797,24 +808,24 @@ impl ClassicGroup {
             current_state_timestamp: self.state_timestamp.unwrap_or(-1),
             members: self.members.iter().map(member).collect(),
         };
-        let value = encode_value(&value, VALUE_VERSION).expect("a group's strings came in requests");
+        let value = encode_value(&value, VALUE_VERSION).expect("group strings came from requests, so they fit in a record");
         self.recorded = Some(value);
         turn.step.records.extend(self.record());
     }
 
-    /// The group's record as it stands in the log, if one does.
+    /// Returns the group's latest log record, or `None` if it was never persisted.
     pub(crate) fn record(&self) -> Option<Record> {
         let value = self.recorded.clone()?;
         Some(Record { key: group_key(&self.id), value: Some(value) })
     }
 
-    /// The record that ends the group.
+    /// Returns the tombstone that deletes the group.
     pub(crate) fn tombstone(&self) -> Record {
         Record { key: group_key(&self.id), value: None }
     }
 }
 
-/// The names of the protocols that all of these members support; `None`, which stands for all names, without members.
+/// Returns the protocols that all `members` support. With no members, returns `None`, which allows any protocol.
 pub(super) fn common_protocols<'m>(members: impl Iterator<Item = &'m [(String, Bytes)]>) -> Option<BTreeSet<&'m str>> {
     let names = members.map(|protocols| protocols.iter().map(|(name, _)| name.as_str()).collect::<BTreeSet<&str>>());
     names.reduce(|mut common, other| {
@@ -823,30 +834,31 @@ pub(super) fn common_protocols<'m>(members: impl Iterator<Item = &'m [(String, B
     })
 }
 
-/// Whether a name is among [`common_protocols`].
+/// Returns true if the result of [`common_protocols`] allows the protocol `name`.
 pub(super) fn is_in(common: &Option<BTreeSet<&str>>, name: &str) -> bool {
     common.as_ref().is_none_or(|common| common.contains(name))
 }
 
-/// What a group's record takes besides its members, at most: protocol names and the leader are of few bytes as a rule.
+/// Bytes allowed for a group record's fields other than the members. The protocol names and leader id are normally
+/// short.
 pub(super) const GROUP_BYTES: usize = 1_000;
 
-/// What a member takes in it besides its subscription and its share, at most, in bytes.
+/// Returns the maximum bytes that a member takes in the group record, excluding its subscription and assignment.
 pub(super) fn member_bytes(id: &str, instance_id: Option<&str>, client: &Client) -> usize {
     id.len() + instance_id.map_or(0, str::len) + client.id.len() + client.host.len() + 40
 }
 
 fn group_key(group: &str) -> Bytes {
-    encode_key(&GroupMetadataKey { group: group.into() }).expect("a group's name came in a request")
+    encode_key(&GroupMetadataKey { group: group.into() }).expect("the group id came from a request, so it fits in a record key")
 }
 
-/// The topics of a consumer's subscription; `None` if it cannot be read.
+/// Returns the topics in a serialized consumer subscription, or `None` if it is malformed.
 pub(crate) fn subscribed_topics(metadata: &[u8]) -> Option<Vec<String>> {
     let subscription = read_subscription(metadata)?;
     Some(subscription.topics.into_iter().map(Str::into_owned).collect())
 }
 
-/// A consumer's subscription; of a version to come what this one knows. `None` if it cannot be read.
+/// Decodes a consumer subscription, ignoring fields added by newer versions. Returns `None` if it is malformed.
 pub(crate) fn read_subscription(metadata: &[u8]) -> Option<ConsumerProtocolSubscription<'_>> {
     if let Ok(subscription) = decode_value(metadata) {
         return Some(subscription);
@@ -873,7 +885,7 @@ pub(super) fn protocols_of(request: &JoinGroupRequest<'_>) -> Vec<(String, Bytes
     protocols.map(|protocol| (protocol.name.to_string(), Bytes::copy_from_slice(&protocol.metadata))).collect()
 }
 
-/// Version 0 has no rebalance timeout; the session's stands for it.
+/// Returns the request's rebalance timeout. JoinGroup v0 has none and uses the session timeout.
 pub(super) fn rebalance_timeout(request: &JoinGroupRequest<'_>) -> i32 {
     if request.rebalance_timeout_ms >= 0 { request.rebalance_timeout_ms } else { request.session_timeout_ms }
 }

@@ -1,62 +1,62 @@
-//! What groups are configured by. Each value names Kafka's config for it.
+//! Group coordinator settings. Each field corresponds to a Kafka broker config.
 
 use super::assignor::Assignor;
 
-/// What the group coordinator is configured by.
+/// The settings of the group coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupConfig {
-    /// `group.initial.rebalance.delay.ms`.
+    /// How long a new classic group waits for more members (`group.initial.rebalance.delay.ms`).
     pub initial_rebalance_delay_ms: u64,
-    /// `group.min.session.timeout.ms`.
+    /// Shortest session timeout that a classic member may request (`group.min.session.timeout.ms`).
     pub min_session_timeout_ms: i32,
-    /// `group.max.session.timeout.ms`.
+    /// Longest session timeout that a classic member may request (`group.max.session.timeout.ms`).
     pub max_session_timeout_ms: i32,
-    /// `group.max.size`.
+    /// Maximum number of members in a classic group (`group.max.size`).
     pub max_size: usize,
-    /// `offset.metadata.max.bytes`.
+    /// Maximum length of a committed offset's metadata (`offset.metadata.max.bytes`).
     pub longest_metadata: usize,
-    /// `offsets.retention.minutes`, in milliseconds.
+    /// How long committed offsets are retained, in milliseconds (`offsets.retention.minutes`).
     pub retention_ms: i64,
-    /// `offsets.retention.check.interval.ms`.
+    /// Interval between checks for expired offsets (`offsets.retention.check.interval.ms`).
     pub retention_check_interval_ms: u64,
-    /// Those of the consumer protocol.
+    /// Settings for consumer groups (KIP-848).
     pub consumer: ConsumerConfig,
-    /// Those of share groups.
+    /// Settings for share groups (KIP-932).
     pub share: ShareGroupConfig,
 }
 
-/// What share groups are configured by.
+/// The settings for share groups (KIP-932).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShareGroupConfig {
-    /// `group.share.session.timeout.ms`.
+    /// How long a member may go without a heartbeat (`group.share.session.timeout.ms`).
     pub session_timeout_ms: u64,
-    /// `group.share.heartbeat.interval.ms`.
+    /// The heartbeat interval given to members (`group.share.heartbeat.interval.ms`).
     pub heartbeat_interval_ms: i32,
-    /// `group.share.max.size`.
+    /// Maximum number of members (`group.share.max.size`).
     pub max_size: usize,
 }
 
-/// What groups of the consumer protocol are configured by.
+/// The settings for consumer groups (KIP-848).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsumerConfig {
-    /// `group.consumer.session.timeout.ms`.
+    /// How long a member may go without a heartbeat (`group.consumer.session.timeout.ms`).
     pub session_timeout_ms: u64,
-    /// `group.consumer.heartbeat.interval.ms`.
+    /// The heartbeat interval given to members (`group.consumer.heartbeat.interval.ms`).
     pub heartbeat_interval_ms: i32,
-    /// `group.consumer.max.size`.
+    /// Maximum number of members (`group.consumer.max.size`).
     pub max_size: usize,
-    /// `group.consumer.assignors`: the first is the default.
+    /// The enabled assignors (`group.consumer.assignors`). The first is the default.
     pub assignors: Vec<Assignor>,
-    /// When the topics of an expression are looked up again (`group.consumer.regex.refresh.interval.ms`).
+    /// Interval at which subscription regexes are resolved again (`group.consumer.regex.refresh.interval.ms`).
     pub regex_refresh_ms: u64,
-    /// Whether a classic group may become one (`group.consumer.migration.policy`).
+    /// Whether a classic group may be upgraded to a consumer group (`group.consumer.migration.policy`).
     pub may_upgrade: bool,
-    /// Whether one may become a classic group.
+    /// Whether a consumer group may be downgraded to a classic group (`group.consumer.migration.policy`).
     pub may_downgrade: bool,
 }
 
 impl GroupConfig {
-    /// The values that `number` and `text` give for Kafka's names.
+    /// Builds the settings from `number` and `text`, which look up a broker config by its Kafka name.
     pub(crate) fn new(number: impl Fn(&'static str) -> i64, text: impl Fn(&'static str) -> String) -> GroupConfig {
         let int = |name| i32::try_from(number(name)).unwrap_or(i32::MAX);
         let positive = |name| u64::try_from(number(name)).unwrap_or(0);

@@ -1,10 +1,13 @@
-//! A group of the consumer protocol (KIP-848): the coordinator assigns, members heartbeat and follow.
+//! A consumer group (KIP-848), in which the coordinator computes the assignment and delivers it in heartbeat responses.
 //!
-//! Members tell what they want; each change of that, of the members or of the topics is a new group epoch.
-//! The first heartbeat after it computes the targets of that epoch; each member then goes its own way from
-//! what it has to its target ([`reconcile`]), so that nobody stops for others. Invariant: at any time a
-//! partition is held by one member at most, where what a member has yet to give up counts as held. All state
-//! but the deadlines is made of [`records`]. [`bridge`] lets members of the classic protocol take part.
+//! Every change of membership, subscriptions or subscribed topics bumps the group epoch. The next heartbeat computes
+//! the target assignment for that epoch. Each member then converges on its target independently ([`reconcile`]), so the
+//! group never stops as a whole.
+//!
+//! Invariant: a partition is owned by at most one member at a time. A partition pending revocation still counts as
+//! owned.
+//!
+//! All state except deadlines is built from [`records`]. [`migration`] lets classic members take part in the group.
 
 pub(crate) mod bridge;
 pub(crate) mod expressions;
@@ -34,19 +37,19 @@ use records::{Change, ConsumerChange};
 
 pub use super::assignor::Assignment;
 
-/// The epoch of a member that leaves, and of a static one that will come back.
+/// The member epoch sent to leave the group. A static member that intends to return sends `STATIC_LEAVE_EPOCH`.
 const LEAVES: i32 = -1;
 const LEAVES_FOR_NOW: i32 = -2;
 
-/// Where a member stands; see [`reconcile`].
+/// A member's progress towards its target assignment; see [`reconcile`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum MemberState {
-    /// It has what it is to have in its epoch.
+    /// The member owns the target assignment of its epoch.
     #[default]
     Stable,
-    /// It has yet to give partitions up.
+    /// The member still has to revoke some partitions.
     UnrevokedPartitions,
-    /// Others have yet to give up what it is to have.
+    /// The member is waiting for other members to revoke partitions in its target.
     UnreleasedPartitions,
 }
 
@@ -59,7 +62,7 @@ impl MemberState {
         }
     }
 
-    /// A state that a later version may have counts as one from which everything is computed anew.
+    /// Decodes a stored state. Unknown codes map to `UnreleasedPartitions`, which makes the member reconcile again.
     fn from_code(code: i8) -> MemberState {
         match code {
             0 => MemberState::Stable,
@@ -69,62 +72,62 @@ impl MemberState {
     }
 }
 
-/// Who a member is and what it wants.
+/// A member's identity and subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Metadata {
-    /// The instance that it is, if it is static.
+    /// The group instance id of a static member.
     pub instance_id: Option<String>,
-    /// Where it runs.
+    /// The rack of the client.
     pub rack_id: Option<String>,
-    /// Its client.
+    /// The member's client id and host.
     pub client: Client,
-    /// How long it may take to give partitions up, in milliseconds.
+    /// How long the member may take to revoke partitions, in milliseconds.
     pub rebalance_timeout_ms: i32,
-    /// The topics that it names.
+    /// The topics subscribed to by name.
     pub subscribed: Arc<BTreeSet<String>>,
-    /// The expression that topics of its choice match.
+    /// The subscription regex, if any.
     pub regex: Option<String>,
-    /// The assignor that it votes for.
+    /// The name of the member's preferred broker-side assignor.
     pub assignor: Option<String>,
-    /// What it said when it joined by the classic protocol, if it did.
+    /// The JoinGroup parameters, if the member uses the classic protocol.
     pub classic: Option<ClassicMetadata>,
 }
 
-/// What a member of the classic protocol said.
+/// The JoinGroup parameters of a classic member of a consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ClassicMetadata {
-    /// How long it may be silent, in milliseconds.
+    /// How long the member may go without a heartbeat, in milliseconds.
     pub session_timeout_ms: i32,
-    /// Its protocols, each with its metadata.
+    /// The supported protocols, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
 }
 
-/// What a member has.
+/// A member's current epoch and partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Current {
-    /// The epoch that it has reached.
+    /// The member epoch.
     pub epoch: i32,
-    /// The one before, which it may still be in if an answer was lost.
+    /// The previous member epoch, which the client may still use if a response was lost.
     pub previous_epoch: i32,
-    /// Where it stands.
+    /// The member's reconciliation state.
     pub state: MemberState,
-    /// What it may read.
+    /// The partitions that the member may consume.
     pub assigned: Assignment,
-    /// What it has yet to give up.
+    /// The partitions that the member still has to revoke.
     pub revoking: Assignment,
 }
 
-/// A member.
+/// A member of a consumer group.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Member {
-    /// Who it is and what it wants.
+    /// The member's identity and subscription.
     pub metadata: Metadata,
-    /// What it has.
+    /// The member's current epoch and partitions.
     pub current: Current,
     session_deadline: Option<u64>,
-    /// When it must have given up what it is asked to; or, of the classic protocol, have joined again.
+    /// The deadline for revoking partitions or, for a classic member, for rejoining.
     rebalance_deadline: Option<u64>,
-    /// When it must have synced, of the classic protocol.
+    /// The deadline for a classic member's SyncGroup request.
     sync_deadline: Option<u64>,
 }
 
@@ -134,20 +137,20 @@ impl Member {
     }
 }
 
-/// Why a request is refused: the error, and a sentence.
+/// The error code and message with which a group request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure(pub ErrorCode, pub String);
 
-/// The sentence for a member that no record can hold.
-pub(super) const TOO_LARGE: &str = "The member's record would be larger than any that can be written.";
-/// About what a member's record takes besides what it names, in bytes.
+/// The error message for a member whose metadata does not fit in a record.
+pub(super) const TOO_LARGE: &str = "The member metadata exceeds the maximum record size of the group coordinator.";
+/// Estimated size of a member record in bytes, excluding the strings from the request.
 pub(super) const RECORD_BYTES: usize = 1_000;
 
 fn fail<T>(error: ErrorCode, why: impl Into<String>) -> Result<T, Failure> {
     Err(Failure(error, why.into()))
 }
 
-/// A group.
+/// A group that uses the consumer protocol (KIP-848).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ConsumerGroup {
     id: String,
@@ -159,42 +162,42 @@ pub(crate) struct ConsumerGroup {
     instances: BTreeMap<String, String>,
     assignment_epoch: i32,
     targets: BTreeMap<String, Assignment>,
-    /// Who has a partition, or has yet to give it up.
+    /// The member that owns each partition, including partitions pending revocation.
     owners: BTreeMap<Uuid, BTreeMap<i32, String>>,
-    /// What members' expressions stand for.
+    /// The matching topics of each subscription regex in use.
     expressions: BTreeMap<String, Expression>,
-    /// Whether topics have changed since they were last looked at.
+    /// Whether topic metadata has changed since `hash` was last computed.
     topics_changed: bool,
 }
 
 impl ConsumerGroup {
-    /// A group without members.
+    /// Creates an empty group.
     pub(crate) fn new(id: &str) -> ConsumerGroup {
         ConsumerGroup { id: id.to_owned(), topics_changed: true, ..Default::default() }
     }
 
-    /// Makes a change and records it.
+    /// Applies `change` and adds its record to the current step.
     fn change(&mut self, turn: &mut Turn<'_, '_>, change: Change) {
         turn.step.records.push(change.record(&self.id));
         self.apply(change);
     }
 
-    /// Whether it has no members.
+    /// Returns true if the group has no members.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// How many members it has.
+    /// Returns the number of members.
     pub(crate) fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether it has never had any.
+    /// Returns true if the group has never had members.
     pub(crate) fn is_blank(&self) -> bool {
         self.members.is_empty() && self.epoch == 0
     }
 
-    /// Kafka's name of its state.
+    /// Returns Kafka's name for the group's state.
     pub(crate) fn state(&self) -> &'static str {
         let is_there = |member: &Member| {
             member.current.state == MemberState::Stable && member.current.epoch == self.assignment_epoch
@@ -210,23 +213,23 @@ impl ConsumerGroup {
         }
     }
 
-    /// When it wants [`ConsumerGroup::tick`].
+    /// Returns when [`ConsumerGroup::tick`] should next be called.
     pub(crate) fn deadline(&self) -> Option<u64> {
         self.members.values().filter_map(Member::deadline).min()
     }
 
-    /// When the member does.
+    /// Returns the earliest deadline of one member.
     pub(crate) fn deadline_of(&self, member_id: &str) -> Option<u64> {
         self.members.get(member_id)?.deadline()
     }
 
-    /// Topics are other ones than before; looked at with the next heartbeat.
+    /// Marks the topic metadata as stale. The next heartbeat refreshes it.
     pub(crate) fn topics_changed(&mut self) {
         self.topics_changed = true;
         self.expressions.values_mut().for_each(Expression::expire);
     }
 
-    /// Its members' sessions begin now.
+    /// Starts the members' session and rebalance timers after log replay.
     pub(crate) fn loaded(&mut self, turn: &mut Turn<'_, '_>) {
         let (now_ms, of_group) = (turn.context.now_ms, self.session_timeout_ms(turn));
         for member in self.members.values_mut() {
@@ -236,19 +239,19 @@ impl ConsumerGroup {
         }
     }
 
-    /// How long a member of the consumer protocol may be silent: what is set for the group, or for all.
+    /// Returns the session timeout of consumer-protocol members: the group's override, or else the broker default.
     fn session_timeout_ms(&self, turn: &Turn<'_, '_>) -> u64 {
         let own = turn.context.topics.group_number(&self.id, "consumer.session.timeout.ms");
         own.unwrap_or(turn.config.consumer.session_timeout_ms)
     }
 
-    /// The expression that a member has.
+    /// Returns a member's subscription regex, if any.
     pub(crate) fn regex_of(&self, member_id: &str) -> Option<&str> {
         self.members.get(member_id)?.metadata.regex.as_deref()
     }
 
-    /// Who reads each topic: those who name it, and those whose expression stands for it. Members that want the same are
-    /// looked at once.
+    /// Returns the subscribers of each topic, whether by name or by regex. Identical subscriptions are expanded only
+    /// once.
     fn subscribers(&self) -> Subscribers<'_> {
         let mut alike: BTreeMap<(&BTreeSet<String>, Option<&str>), Vec<usize>> = BTreeMap::new();
         for (place, Member { metadata, .. }) in self.members.values().enumerate() {
@@ -266,7 +269,7 @@ impl ConsumerGroup {
         subscribers
     }
 
-    /// Whether a member reads the topic.
+    /// Returns true if any member subscribes to `topic`, by name or by regex.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         self.readers.0.contains_key(topic) || self.expressions.values().any(|known| known.topics.contains(topic))
     }
@@ -278,12 +281,12 @@ impl ConsumerGroup {
     }
 }
 
-/// How many members name each topic.
+/// The number of members that subscribe to each topic by name.
 #[derive(Debug, Clone, Default)]
 struct Readers(BTreeMap<String, usize>);
 
 impl Readers {
-    /// A member that named the topics of `before` names those of `after`.
+    /// Updates the counts for a member whose subscription changes from `before` to `after`.
     fn change(&mut self, before: &BTreeSet<String>, after: &BTreeSet<String>) {
         for topic in after.difference(before) {
             match self.0.get_mut(topic) {
@@ -292,7 +295,7 @@ impl Readers {
             }
         }
         for topic in before.difference(after) {
-            let count = self.0.get_mut(topic).expect("who names a topic is counted");
+            let count = self.0.get_mut(topic).expect("every subscribed topic has a subscriber count");
             *count -= 1;
             if *count == 0 {
                 self.0.remove(topic);
@@ -301,7 +304,8 @@ impl Readers {
     }
 }
 
-/// Tells sets of topics, in order, from each other across restarts; 0 if there is none of them.
+/// Hashes the names, ids and partition counts of the topics in `names`, which must be sorted. The hash is stable across
+/// restarts, and is 0 if none of the topics exists.
 pub(super) fn hash_of<'n>(names: impl Iterator<Item = &'n str>, topics: &Topics) -> i64 {
     let mut hash = Fnv::default();
     let mut any = false;
@@ -315,7 +319,7 @@ pub(super) fn hash_of<'n>(names: impl Iterator<Item = &'n str>, topics: &Topics)
     if any { hash.0 as i64 } else { 0 }
 }
 
-/// FNV-1a, 64 bits: tells one set of topics from another across restarts.
+/// A 64-bit FNV-1a hasher, whose output is stable across restarts.
 struct Fnv(u64);
 
 impl Default for Fnv {
@@ -332,34 +336,35 @@ impl Fnv {
     }
 }
 
-/// What a heartbeat, or a join of the classic protocol, says about its member.
+/// The member update carried by a ConsumerGroupHeartbeat or a classic JoinGroup.
 struct Wish<'r> {
     member_id: &'r str,
     instance_id: Option<&'r str>,
-    /// Who it is and what it wants from now on, given what it was and wanted.
+    /// Computes the member's new metadata from its previous metadata.
     update: &'r dyn Fn(&Metadata) -> Metadata,
-    /// What it says that it has, if it says so.
+    /// The partitions that the member reports owning, if the request lists them.
     owned: Option<&'r Assignment>,
-    /// What its expression stands for, if that was looked up; a member of the classic protocol has none.
+    /// The result of resolving the member's regex for this request. Always `None` for a classic member.
     looked_up: Option<&'r LookedUp>,
 }
 
-/// How a member is found for a request.
+/// How the sender of a request relates to the group's current members.
 enum Place {
-    /// It is there.
+    /// An existing member.
     Known,
-    /// It comes now.
+    /// A member that is joining.
     New,
-    /// It is a static member that had this id before.
+    /// A returning static member, with its previous member id.
     Returns(String),
 }
 
 /// Heartbeats.
 impl ConsumerGroup {
-    /// A member says that it lives, what it wants and what it has; it is told what it may read.
+    /// Handles ConsumerGroupHeartbeat: updates the member's session and subscription, and returns its epoch and
+    /// assignment.
     ///
     /// # Errors
-    /// Kafka's error and why; the group is then as it was.
+    /// Returns the Kafka error code and message. The group is unchanged.
     pub(crate) fn heartbeat(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -387,7 +392,7 @@ impl ConsumerGroup {
         self.follow(turn, &wish, place);
         let of_group = self.session_timeout_ms(turn);
         let interval_ms = turn.context.topics.group_number(&self.id, "consumer.heartbeat.interval.ms");
-        let member = self.members.get_mut(member_id).expect("the member is there now");
+        let member = self.members.get_mut(member_id).expect("the member exists after its update");
         member.session_deadline = Some(turn.context.now_ms + session_timeout_ms(&member.metadata, of_group));
         let says_all = request.rebalance_timeout_ms != -1
             && (request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some())
@@ -424,7 +429,7 @@ impl ConsumerGroup {
             };
         };
         let Member { metadata, current: known, .. } = &self.members[known_id];
-        // One of the classic protocol does not say that it leaves when it is to come back as another.
+        // A static classic member does not announce that it leaves before it returns with a new id.
         if joins && (known.epoch == LEAVES_FOR_NOW || metadata.classic.is_some()) {
             return Ok(Place::Returns(known_id.clone()));
         }
@@ -443,8 +448,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// The steps of every heartbeat: what the member wants, a new epoch if that or the topics have changed,
-    /// new targets if the epoch is new, and the member's next step towards its target.
+    /// Runs the steps common to all heartbeats: updates the member's metadata, bumps the group epoch if subscriptions
+    /// or topics changed, computes the target assignment for a new epoch, and reconciles the member.
     fn follow(&mut self, turn: &mut Turn<'_, '_>, wish: &Wish<'_>, place: Place) {
         let id = wish.member_id;
         if let Place::Returns(former) = &place {
@@ -473,7 +478,7 @@ impl ConsumerGroup {
         self.reconcile(turn, id, wish.owned);
     }
 
-    /// The member's step towards its target, if it has one to make.
+    /// Moves the member one step towards its target assignment, if possible.
     fn reconcile(&mut self, turn: &mut Turn<'_, '_>, id: &str, owned: Option<&Assignment>) {
         let none = Assignment::new();
         let target = self.targets.get(id).unwrap_or(&none);
@@ -488,14 +493,14 @@ impl ConsumerGroup {
         let Some(next) = reconcile::next(current, self.assignment_epoch, target, owned, is_free) else { return };
         let must_revoke = next.state == MemberState::UnrevokedPartitions;
         self.change(turn, Change::Current(id.to_owned(), next));
-        let member = self.members.get_mut(id).expect("the member is there");
+        let member = self.members.get_mut(id).expect("the member being reconciled exists");
         if member.metadata.classic.is_none() {
             let timeout_ms = millis(member.metadata.rebalance_timeout_ms);
             member.rebalance_deadline = must_revoke.then(|| turn.context.now_ms + timeout_ms);
         }
     }
 
-    /// A static member is back under another id: it has what it had, and nobody else need move.
+    /// Transfers a returning static member's state from member id `former` to `id`, without affecting other members.
     fn replace(&mut self, turn: &mut Turn<'_, '_>, former: &str, id: &str) {
         let Member { metadata, current, .. } = self.members[former].clone();
         let target = self.targets.get(former).cloned();
@@ -518,7 +523,7 @@ impl ConsumerGroup {
         self.change(turn, Change::Current(id.to_owned(), current));
     }
 
-    /// The assignor that most members vote for, of those that are configured; or the first of these.
+    /// Returns the enabled assignor that most members prefer. Ties go to the one configured first.
     fn assignor(&self, config: &GroupConfig) -> Assignor {
         let allowed = &config.consumer.assignors;
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -529,7 +534,7 @@ impl ConsumerGroup {
         by_votes.copied().unwrap_or(Assignor::Uniform)
     }
 
-    /// Computes the targets of the group's epoch.
+    /// Computes the target assignment for the current group epoch.
     fn assign(&mut self, turn: &mut Turn<'_, '_>) {
         let members = self.members.iter().map(|(id, member)| Subscriber {
             id,
@@ -548,7 +553,7 @@ impl ConsumerGroup {
     }
 }
 
-/// Leaving.
+/// Member removal, offset validation and ConsumerGroupDescribe.
 impl ConsumerGroup {
     fn leave(
         &mut self,
@@ -579,16 +584,17 @@ impl ConsumerGroup {
         })
     }
 
-    /// It keeps what it has for as long as its session lasts.
+    /// Marks a static member as temporarily absent. It keeps its partitions until its session expires.
     fn leave_for_now(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
         let current = self.members[id].current.clone();
         let current =
             Current { epoch: LEAVES_FOR_NOW, previous_epoch: current.epoch, revoking: Assignment::new(), ..current };
         self.change(turn, Change::Current(id.to_owned(), current));
-        self.members.get_mut(id).expect("the member is there").rebalance_deadline = None;
+        self.members.get_mut(id).expect("the leaving member exists").rebalance_deadline = None;
     }
 
-    /// The member is out: a new epoch for those who are left, unless their group is about to be a classic one.
+    /// Removes a member and bumps the group epoch. The epoch stays if the group is about to be downgraded to a classic
+    /// group.
     pub(crate) fn remove(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
         let Some(member) = self.members.get(id) else { return };
         let regex = member.metadata.regex.clone();
@@ -598,8 +604,8 @@ impl ConsumerGroup {
         if let Some(regex) = regex {
             self.drop_regex(turn, &regex);
         }
-        // The classic group that is made of the rest goes on in the epoch that its members know: to another
-        // generation they would answer by giving up all that they have.
+        // The downgraded group must keep the epoch that its members know. A different generation would make them drop
+        // all their partitions.
         if self.may_become_classic(turn) {
             return;
         }
@@ -607,20 +613,20 @@ impl ConsumerGroup {
         self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
     }
 
-    /// Members that were silent for too long, or did not give up what they had to, are out. Whether any were.
+    /// Removes members whose session, rebalance or sync deadline has passed. Returns true if any were removed.
     pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) -> bool {
         let now_ms = turn.context.now_ms;
         let is_late = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
         let late: Vec<_> =
             self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
         for id in &late {
-            tracing::info!(group = self.id, member = id, "a member is late and is removed");
+            tracing::info!(group = self.id, member = id, "session or rebalance timed out; removing the member from the consumer group");
             self.remove(turn, id);
         }
         !late.is_empty()
     }
 
-    /// The records that end a group without members.
+    /// Writes the tombstones that delete an empty group.
     pub(crate) fn end(&mut self, turn: &mut Turn<'_, '_>) {
         for regex in self.expressions.keys().cloned().collect::<Vec<_>>() {
             self.change(turn, Change::Specific(ConsumerChange::RegexEnd(regex)));
@@ -632,10 +638,11 @@ impl ConsumerGroup {
         self.change(turn, Change::GroupEnd);
     }
 
-    /// Whether a commit is by a member in its epoch, or by somebody outside while there are no members.
+    /// Validates an offset commit. It must come from a member at its current epoch. A commit without member information
+    /// is accepted if the group is empty or the commit is transactional.
     ///
     /// # Errors
-    /// Kafka's answer otherwise.
+    /// Returns the Kafka error code for the response.
     pub(crate) fn check_commit(
         &self,
         member_id: &str,
@@ -662,10 +669,10 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether a fetch of offsets is by a member in its epoch, or by somebody who does not say.
+    /// Validates an offset fetch. It must come from a member at its current epoch, or carry no member id and epoch.
     ///
     /// # Errors
-    /// Kafka's answer otherwise.
+    /// Returns the Kafka error code for the response.
     pub(crate) fn check_fetch(&self, member_id: Option<&str>, epoch: i32) -> Result<(), ErrorCode> {
         if member_id.is_none() && epoch < 0 {
             return Ok(());
@@ -678,7 +685,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// The group for ConsumerGroupDescribe.
+    /// Builds the group's entry in a ConsumerGroupDescribe response.
     pub(crate) fn describe(&self, config: &GroupConfig, topics: &Topics) -> DescribedGroup<'static> {
         let described = |assignment: &Assignment| {
             let topic = |(id, partitions): (&Uuid, &BTreeSet<i32>)| {
@@ -707,7 +714,7 @@ impl ConsumerGroup {
             group_epoch: self.epoch,
             assignment_epoch: self.assignment_epoch,
             assignor_name: self.assignor(config).name().into(),
-            // The order says nothing; this is the one that Kafka's tables mostly give.
+            // The order is unspecified. Reverse order usually matches Kafka's output.
             members: self.members.iter().rev().map(member).collect(),
             ..Default::default()
         }
@@ -734,7 +741,8 @@ fn updated(before: &Metadata, request: &ConsumerGroupHeartbeatRequest<'_>, clien
     after
 }
 
-/// A member is in its epoch, or was in the one before when an answer was lost.
+/// Checks that a heartbeat carries the member's current epoch. The previous epoch is accepted too, in case a response
+/// was lost, if the member owns only assigned partitions.
 fn check_epoch(current: &Current, epoch: i32, owned: Option<&Assignment>) -> Result<(), Failure> {
     let own = current.epoch;
     if epoch > own {
@@ -781,7 +789,7 @@ fn heartbeat_assignment(assigned: &Assignment) -> HeartbeatAssignment {
     HeartbeatAssignment { topic_partitions: assigned.iter().map(topic).collect() }
 }
 
-/// How long a member may be silent; of the classic protocol what it said itself.
+/// Returns a member's session timeout: the one a classic member requested, or else `group_timeout_ms`.
 fn session_timeout_ms(metadata: &Metadata, of_group: u64) -> u64 {
     metadata.classic.as_ref().map_or(of_group, |classic| millis(classic.session_timeout_ms))
 }

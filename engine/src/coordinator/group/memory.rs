@@ -1,7 +1,7 @@
-//! What groups take in memory, and what is refused when there is none left.
+//! Tracks the memory used by groups and rejects requests that would exceed the budget.
 //!
-//! Members live on, and whoever only asks is answered. Invariant: a request that is refused leaves the groups as they
-//! were; what is due by itself is done in any case.
+//! When memory is exhausted, existing members keep their sessions, and read-only requests and timers are still
+//! processed. Invariant: a rejected request leaves the groups unchanged.
 
 use super::share::requests::ShareGroupRequest;
 use super::without_room::Reach;
@@ -11,12 +11,12 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::offset_commit::OffsetCommitRequest;
 use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
-/// By what a group may grow besides twice of what a request names, in bytes: a member and its place, and its share of
-/// what the coordinator assigns.
+/// Fixed allowance for the growth of a group from one request, in bytes. Covers a new member and its broker-computed
+/// assignment.
 const GROWTH_BYTES: usize = 64 << 10;
 
 impl GroupRequest {
-    /// By how much a group may grow that acts upon it, about, in bytes. What is assigned may be more, and is little.
+    /// Estimates by how many bytes this request can grow its group. A broker-computed assignment may add slightly more.
     fn growth(&self) -> usize {
         let named = match self {
             GroupRequest::Join { request, .. } => super::joined_bytes(request),
@@ -30,7 +30,8 @@ impl GroupRequest {
         GROWTH_BYTES + 4 * named
     }
 
-    /// What is said when there is no memory for it: to ask again, unless no record could hold it either.
+    /// Returns the error for a request that exceeds the memory budget. The error is retriable unless the request could
+    /// never fit in a record.
     fn refusal(&self, largest_record: usize) -> ErrorCode {
         let least = match self {
             GroupRequest::Join { request, .. } => {
@@ -43,12 +44,12 @@ impl GroupRequest {
 }
 
 impl GroupCoordinator {
-    /// About what it keeps in memory, in bytes.
+    /// Returns the estimated memory use of all groups and offsets, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.weight + self.offsets.memory_bytes()
     }
 
-    /// Takes a request, unless it needs more memory than there is.
+    /// Handles a request, or rejects it if it would exceed the memory budget.
     pub(super) fn handle_within_memory(
         &mut self,
         context: &mut Context<'_>,
@@ -81,7 +82,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Whether the member that asks is known here, or for who has none the group.
+    /// Returns true if the request may use the memory reserve: it comes from an existing member or, for an offset
+    /// commit, concerns an existing group.
     fn knows(&self, request: &GroupRequest) -> bool {
         let knows_member = |group: &str, member: &str| match self.groups.get(group) {
             Some(Group::Classic(_)) => !member.is_empty(),
@@ -114,7 +116,7 @@ impl GroupCoordinator {
         if !is_near || self.weight <= weight_before.saturating_add(context.memory_left) {
             return step;
         }
-        // Whoever is answered in the step still waits.
+        // Roll back. The step's replies are discarded, so their requests remain pending.
         self.forget(id);
         if let Some(group) = before {
             self.restore(id, group);
@@ -122,7 +124,7 @@ impl GroupCoordinator {
         Step::refused(ticket, refusal)
     }
 
-    /// By how much the offsets grow, at most, in bytes.
+    /// Returns the maximum number of bytes by which the request can grow the stored offsets.
     fn growth_of_offsets(&self, request: &GroupRequest) -> usize {
         match request {
             GroupRequest::Commit { request, .. } => self.growth_of_commit(request),
@@ -149,7 +151,7 @@ impl GroupCoordinator {
         growth.sum()
     }
 
-    /// A group may take more or less than before, or be gone.
+    /// Recomputes the memory estimate of a group that was changed or removed.
     pub(super) fn weigh(&mut self, id: &str) {
         let weight = self.groups.get(id).map(|group| group.memory_bytes(id));
         let before = match weight {
@@ -161,11 +163,11 @@ impl GroupCoordinator {
 }
 
 impl Group {
-    /// About what it takes in memory, in bytes.
+    /// Returns the group's estimated memory use, in bytes.
     fn memory_bytes(&self, id: &str) -> usize {
         let bytes = match self {
             Group::Classic(group) => group.memory_bytes(),
-            // Records name the group and have what each member needs at least.
+            // The record size already includes the group id and a fixed overhead per member.
             Group::Consumer(group) => 2 * group.size_bytes() as usize,
             Group::Share(group) => 2 * group.size_bytes() as usize,
         };
@@ -173,7 +175,7 @@ impl Group {
     }
 }
 
-/// What is kept of a group without members, in bytes.
+/// Estimated memory use of an empty group, in bytes.
 const GROUP_BYTES: usize = 600;
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! The group coordinator: groups of either protocol and their offsets, over one partition.
+//! The group coordinator: the groups and committed offsets of one `__consumer_offsets` partition.
 //!
-//! Here requests are checked as a whole and find their group; [`classic`] is the protocol in which clients assign,
-//! [`consumer`] the one in which the coordinator does, [`share`] that of groups that read together. A group is there as
-//! long as it has members, offsets or a record. Invariant: after each request the group's next deadline is in the
-//! timers, or an earlier one.
+//! This module validates requests and routes them to their group. [`classic`] implements the protocol with client-side
+//! assignment, [`consumer`] the protocol with broker-side assignment (KIP-848), and [`share`] share groups (KIP-932). A
+//! group exists as long as it has members, offsets or a record in the log.
+//!
+//! Invariant: after each request, the group has a timer at or before its next deadline.
 
 mod admin;
 pub mod assignor;
@@ -53,29 +54,29 @@ use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
 use snapshot::Place;
 
-/// Who asks.
+/// The client that sent a request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Client {
-    /// What it calls itself.
+    /// The client id from the request header.
     pub id: String,
-    /// Its address, after a slash as Java writes it.
+    /// The client's address with a leading slash, as Java formats it.
     pub host: String,
 }
 
-/// Whether someone may see a topic.
+/// A predicate that returns true if the client is authorized to see the named topic.
 type MaySee = dyn Fn(&str) -> bool + Send + Sync;
 
-/// The topics that a client may see, as was decided where its request came in.
+/// The topics that a client is authorized to see. Supplied by the request handler.
 #[derive(Clone, Default)]
 pub struct Visible(Option<Arc<MaySee>>);
 
 impl Visible {
-    /// Those for whose names `may_see` is true, whenever it is asked.
+    /// Restricts visibility to the topic names accepted by `may_see`, which is called on every check.
     pub fn only(may_see: impl Fn(&str) -> bool + Send + Sync + 'static) -> Visible {
         Visible(Some(Arc::new(may_see)))
     }
 
-    /// Whether the topic is one of them.
+    /// Returns true if the client is authorized to see `topic`.
     pub(crate) fn has(&self, topic: &str) -> bool {
         self.0.as_ref().is_none_or(|may_see| may_see(topic))
     }
@@ -87,112 +88,113 @@ impl fmt::Debug for Visible {
     }
 }
 
-/// What the group coordinator is asked. The requests are those of the clients, or one group's part of them.
+/// A request to the group coordinator: a client request, or the part of one that concerns a single group.
 #[derive(Debug)]
 pub enum GroupRequest {
-    /// A member joins.
+    /// JoinGroup: a classic member joins or rejoins.
     Join {
-        /// The request.
+        /// The decoded request.
         request: JoinGroupRequest<'static>,
-        /// Its version.
+        /// The API version of the request.
         version: i16,
-        /// Who asks.
+        /// The client that sent the request.
         client: Client,
     },
-    /// A member wants its assignment.
+    /// SyncGroup: a classic member requests its assignment.
     Sync(SyncGroupRequest<'static>),
-    /// A member lives.
+    /// Heartbeat: a classic member keeps its session alive.
     Heartbeat(HeartbeatRequest<'static>),
-    /// Members leave. In the form of version 3 and later.
+    /// LeaveGroup, normalized to the batched form of version 3 and later.
     Leave(LeaveGroupRequest<'static>),
-    /// Offsets are committed. Its topics exist.
+    /// OffsetCommit. The caller has checked that the topics exist.
     Commit {
-        /// The request.
+        /// The decoded request.
         request: OffsetCommitRequest<'static>,
-        /// Its version.
+        /// The API version of the request.
         version: i16,
     },
-    /// Offsets are committed in a transaction, which has been checked to be open. Its topics exist.
+    /// TxnOffsetCommit. The caller has checked that the transaction is open and that the topics exist.
     CommitInTransaction(TxnOffsetCommitRequest<'static>),
-    /// Offsets are asked for.
+    /// OffsetFetch for one group.
     Fetch {
         /// The group's part of the request.
         request: OffsetFetchRequestGroup<'static>,
-        /// Whether those of open transactions are waited for.
+        /// The request's `require_stable` flag: the client must wait for offsets that are pending in open transactions.
         stable: bool,
-        /// What they may take in the answer, in bytes; INVALID_REQUEST if they take more.
+        /// Maximum size of the offsets in the response, in bytes. A larger result fails with INVALID_REQUEST.
         room: usize,
     },
-    /// Offsets are deleted. Its topics exist.
+    /// OffsetDelete. The caller has checked that the topics exist.
     DeleteOffsets(OffsetDeleteRequest<'static>),
-    /// Classic groups are described, in this order.
+    /// DescribeGroups for these classic group ids. The reply keeps their order.
     Describe(Vec<String>),
-    /// All groups are listed that are in one of these states and of one of these types; none named: any.
+    /// ListGroups, filtered by state and type. An empty filter matches every group.
     List {
-        /// States, in lower case.
+        /// The group states to include, in lower case.
         states: Arc<BTreeSet<String>>,
-        /// Types, in lower case.
+        /// The group types to include, in lower case.
         types: Arc<BTreeSet<String>>,
     },
-    /// Groups are deleted, in this order.
+    /// DeleteGroups for these group ids. The reply keeps their order.
     Delete(Vec<String>),
-    /// A member of the consumer protocol lives, joins or leaves.
+    /// ConsumerGroupHeartbeat (KIP-848): a member joins, leaves or keeps its session alive.
     ConsumerHeartbeat {
-        /// The request.
+        /// The decoded request.
         request: ConsumerGroupHeartbeatRequest<'static>,
-        /// Who asks.
+        /// The client that sent the request.
         client: Client,
-        /// The topics that the client may see.
+        /// The topics that the client is authorized to see.
         visible: Visible,
-        /// What its expression stands for: filled in here before it is decided, if that must be looked up.
+        /// The topics that match the subscription regex. Set before the request is handled, if it has to wait for a
+        /// lookup.
         looked_up: Option<Box<LookedUp>>,
     },
-    /// Consumer groups are described, in this order.
+    /// ConsumerGroupDescribe for these group ids. The reply keeps their order.
     ConsumerDescribe(Vec<String>),
-    /// About share groups.
+    /// A share group request.
     Share(ShareGroupRequest),
 }
 
-/// The answer to the request of the same name.
+/// The reply to the `GroupRequest` variant of the same name.
 #[derive(Debug, Clone, PartialEq)]
 pub enum GroupReply {
-    /// To a join.
+    /// The JoinGroup response.
     Join(JoinGroupResponse<'static>),
-    /// To a sync.
+    /// The SyncGroup response.
     Sync(SyncGroupResponse<'static>),
-    /// To a heartbeat.
+    /// The error code of the Heartbeat response.
     Heartbeat(ErrorCode),
-    /// To members that leave.
+    /// The LeaveGroup response.
     Leave(LeaveGroupResponse<'static>),
-    /// To a commit.
+    /// The OffsetCommit response.
     Commit(OffsetCommitResponse<'static>),
-    /// To a commit in a transaction.
+    /// The TxnOffsetCommit response.
     CommitInTransaction(TxnOffsetCommitResponse<'static>),
-    /// To a fetch of offsets, and what is left of its room.
+    /// The group's part of the OffsetFetch response, and the unused bytes of the size limit.
     Fetch(OffsetFetchResponseGroup<'static>, usize),
-    /// To a deletion of offsets.
+    /// The OffsetDelete response.
     DeleteOffsets(OffsetDeleteResponse<'static>),
-    /// One for each group.
+    /// One description per requested classic group.
     Describe(Vec<DescribedGroup<'static>>),
-    /// By id.
+    /// The matching groups, sorted by group id.
     List(Vec<ListedGroup<'static>>),
-    /// One for each group.
+    /// One deletion result per requested group.
     Delete(Vec<DeletableGroupResult<'static>>),
-    /// To a heartbeat of the consumer protocol.
+    /// The ConsumerGroupHeartbeat response.
     ConsumerHeartbeat(ConsumerGroupHeartbeatResponse<'static>),
-    /// One for each group.
+    /// One description per requested consumer group.
     ConsumerDescribe(Vec<DescribedConsumerGroup<'static>>),
-    /// About share groups.
+    /// The reply to a share group request.
     Share(ShareGroupReply),
 }
 
-/// What a group decides on, and where its decisions go.
+/// The inputs and the output buffer for one operation on a group.
 pub(crate) struct Turn<'a, 'c> {
-    /// Times, topics and chance.
+    /// Time, topic metadata and randomness.
     pub context: &'a mut Context<'c>,
-    /// The configs.
+    /// The group coordinator's settings.
     pub config: &'a GroupConfig,
-    /// Records and answers.
+    /// Collects the records and replies that the operation produces.
     pub step: &'a mut Step,
 }
 
@@ -228,7 +230,8 @@ impl Group {
         }
     }
 
-    /// When the retention of an offset began that was committed then; `None` while it does not run.
+    /// Returns when the retention period began for an offset committed at `commit_timestamp`, or `None` if the offset
+    /// cannot expire in the group's current state.
     fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match self {
             Group::Classic(group) => group.retention_start(commit_timestamp),
@@ -237,27 +240,27 @@ impl Group {
     }
 }
 
-/// The coordinator of the groups of one partition.
+/// The coordinator for the groups of one `__consumer_offsets` partition.
 pub(crate) struct GroupCoordinator {
     config: GroupConfig,
     groups: BTreeMap<String, Group>,
     offsets: Offsets,
-    /// About what groups take in memory without their offsets, in bytes: each, and all.
+    /// Estimated memory use of each group in bytes, excluding offsets. `total_group_bytes` is the sum.
     weights: BTreeMap<String, usize>,
     weight: usize,
-    /// When which group wants to act; an entry may be too early, never too late.
+    /// Group timers as (deadline, group id). A timer may be earlier than necessary, but never later.
     timers: BTreeSet<(u64, String)>,
-    /// The entry of each group in the timers.
+    /// The deadline of each group's entry in `timers`.
     scheduled: BTreeMap<String, u64>,
-    /// When offsets are next looked through for old ones.
+    /// The time of the next check for expired offsets.
     expire_at: Option<u64>,
     passes: Passes,
-    /// How far the pass under way has come.
+    /// The position of the snapshot in progress.
     place: Place,
 }
 
 impl GroupCoordinator {
-    /// A coordinator without groups, which writes its state anew when its log has grown by `snapshot_after_bytes`.
+    /// Creates an empty coordinator that writes a snapshot after its log has grown by `snapshot_after_bytes`.
     pub(crate) fn new(config: GroupConfig, snapshot_after_bytes: u64) -> GroupCoordinator {
         GroupCoordinator {
             config,
@@ -273,7 +276,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Takes a request.
+    /// Handles a request, subject to the available memory and disk space.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
         match context.has_room {
             true => self.handle_within_memory(context, ticket, request),
@@ -342,7 +345,7 @@ impl GroupCoordinator {
         step
     }
 
-    /// Runs `act` on a group, if there is one, and sees to its deadline.
+    /// Runs `act` on a group and reschedules the group's timer. Returns `None` if the group does not exist.
     fn with_group<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -357,7 +360,7 @@ impl GroupCoordinator {
         Some(result)
     }
 
-    /// The group wants to act by then, or earlier.
+    /// Ensures that the group's timer fires no later than `deadline`.
     fn schedule_by(&mut self, id: &str, deadline: Option<u64>) {
         let is_late = |deadline: u64| self.scheduled.get(id).is_none_or(|at| deadline < *at);
         if deadline.is_some_and(is_late) {
@@ -381,7 +384,7 @@ impl GroupCoordinator {
         self.weigh(id);
     }
 
-    /// A group of which nothing is left is not kept.
+    /// Removes the group from memory if it has no members, records or offsets.
     fn forget_if_blank(&mut self, id: &str) {
         let is_blank = match self.groups.get(id) {
             Some(Group::Classic(group)) => group.is_blank(),
@@ -395,7 +398,7 @@ impl GroupCoordinator {
     }
 }
 
-/// Members.
+/// Group membership.
 impl GroupCoordinator {
     fn join(
         &mut self,
@@ -445,7 +448,7 @@ impl GroupCoordinator {
         self.forget_if_blank(id);
     }
 
-    /// A consumer group without members is no reason to refuse the classic protocol.
+    /// Replaces an empty consumer group with a classic group, so that a classic member can join.
     fn give_way_to_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(id)
             && group.is_empty()
@@ -455,8 +458,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// When only members of the classic protocol are left, the group is theirs. They join again, unless the last
-    /// other member was replaced by one that joins and has its share already.
+    /// Converts a consumer group to a classic group if only classic members remain. The members must rejoin, unless
+    /// `is_replaced`: a joining classic member replaced the last consumer-protocol member and inherited its assignment.
     fn downgrade_if_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str, is_replaced: bool) {
         let mut turn = Turn { context, config: &self.config, step };
         match self.groups.remove(id) {
@@ -471,8 +474,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// The expression of a heartbeat, that of the request or the one that the member has, if it is to be looked up; and
-    /// whether the heartbeat waits for that.
+    /// Returns the lookup needed for a heartbeat's subscription regex, if any, and whether the heartbeat must wait for
+    /// the result. Uses the member's current regex if the request has none.
     pub(crate) fn look_up(&mut self, now_ms: u64, request: &GroupRequest) -> Option<(LookUp, Wait)> {
         let GroupRequest::ConsumerHeartbeat { request, visible, looked_up: None, .. } = request else { return None };
         if request.member_epoch < 0 {
@@ -490,14 +493,14 @@ impl GroupCoordinator {
         Some((LookUp::new(&request.group_id, &regex, visible), wait))
     }
 
-    /// What was looked up beside the heartbeats is known now.
+    /// Stores the result of a background regex lookup in its group.
     pub(crate) fn note_looked_up(&mut self, looked_up: LookedUp) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(looked_up.group()) {
             group.note_looked_up(looked_up);
         }
     }
 
-    /// A member of the consumer protocol; a classic group of consumers becomes a consumer group for it.
+    /// Handles ConsumerGroupHeartbeat, upgrading a classic group of consumers to a consumer group if necessary.
     fn consumer_heartbeat(
         &mut self,
         context: &mut Context<'_>,
@@ -528,7 +531,7 @@ impl GroupCoordinator {
         result
     }
 
-    /// Makes the consumer group that a new member asks for, out of a classic one if there is such.
+    /// Creates the consumer group for a joining member, or converts the existing classic group.
     fn give_way_to_consumer(
         &mut self,
         context: &mut Context<'_>,
@@ -544,7 +547,7 @@ impl GroupCoordinator {
                 return Err(Failure(ErrorCode::GroupIdNotFound, format!("Consumer group {id} not found.")));
             }
             other => {
-                // What the heartbeat itself would say must not leave a changed group behind.
+                // Validate the regex first, so that a rejected heartbeat does not convert the group.
                 check_regex(looked_up)?;
                 match other {
                     Some(Group::Classic(group)) if group.state() == classic::State::Empty => {
@@ -552,7 +555,7 @@ impl GroupCoordinator {
                         ConsumerGroup::new(id)
                     }
                     Some(Group::Classic(group)) => ConsumerGroup::from_classic(&mut turn, group)?,
-                    Some(Group::Consumer(_) | Group::Share(_)) => unreachable!("it was found above"),
+                    Some(Group::Consumer(_) | Group::Share(_)) => unreachable!("consumer and share groups are handled by the first match arm"),
                     None => ConsumerGroup::new(id),
                 }
             }
@@ -591,7 +594,7 @@ impl GroupCoordinator {
             return ErrorCode::InvalidGroupId;
         }
         match self.groups.get_mut(&*request.group_id) {
-            // A session's new end is later than the one in the timers, which need not change.
+            // A heartbeat only extends the session, so the existing timer is still early enough.
             Some(Group::Classic(group)) => group.heartbeat(context.now_ms, request),
             Some(Group::Consumer(group)) => {
                 let error = group.classic_heartbeat(&mut Turn { context, config: &self.config, step }, request);
@@ -635,14 +638,14 @@ impl GroupCoordinator {
     }
 }
 
-/// About what the record of the member takes that joins a consumer group like this, in bytes.
+/// Estimates the size in bytes of the member record written when this request joins a consumer group.
 fn joined_bytes(request: &JoinGroupRequest<'_>) -> usize {
-    // The topics that it subscribes to are kept beside the metadata that names them.
+    // Count the metadata twice: the topic names in it are also stored separately.
     let protocols = request.protocols.iter().map(|protocol| protocol.name.len() + 2 * protocol.metadata.len() + 8);
     protocols.sum::<usize>() + request.group_id.len() + consumer::RECORD_BYTES
 }
 
-/// About what the record of the member takes that sends it, in bytes.
+/// Estimates the size in bytes of the member record written for this heartbeat.
 fn heartbeat_bytes(request: &ConsumerGroupHeartbeatRequest<'_>) -> usize {
     let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
     let texts = [&request.instance_id, &request.rack_id, &request.subscribed_topic_regex, &request.server_assignor];
@@ -650,7 +653,7 @@ fn heartbeat_bytes(request: &ConsumerGroupHeartbeatRequest<'_>) -> usize {
     names.chain(texts).sum::<usize>() + request.group_id.len() + request.member_id.len() + consumer::RECORD_BYTES
 }
 
-/// What can be said against a heartbeat of the consumer protocol without its group.
+/// Validates the fields of a ConsumerGroupHeartbeat request that do not depend on group state.
 fn check_consumer_heartbeat(config: &GroupConfig, request: &ConsumerGroupHeartbeatRequest<'_>) -> Result<(), Failure> {
     let invalid = |why: &str| Err(Failure(ErrorCode::InvalidRequest, why.to_owned()));
     let is_blank = |text: Option<&str>| text.is_some_and(|text| text.trim().is_empty());
@@ -693,9 +696,9 @@ fn check_consumer_heartbeat(config: &GroupConfig, request: &ConsumerGroupHeartbe
     }
 }
 
-/// Time, topics and the log.
+/// Timers, topic changes and log replay.
 impl GroupCoordinator {
-    /// What is due.
+    /// Processes expired group timers, and runs offset expiration and snapshots when they are due.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         let now_ms = context.now_ms;
@@ -747,14 +750,14 @@ impl GroupCoordinator {
         self.forget_if_blank(id);
     }
 
-    /// When [`GroupCoordinator::tick`] is due.
+    /// Returns when [`GroupCoordinator::tick`] should next be called.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let timer = self.timers.first().map(|(at, _)| *at);
         timer.into_iter().chain(self.expire_at).chain(self.passes.next_deadline()).min()
     }
 
-    /// Offsets of topics that are gone go too, whether there are others of these names by now or not: of those in `gone`, by name
-    /// and id; or of any, if it is `None`.
+    /// Deletes the offsets of deleted topics, even if their names have been reused, and notifies the groups. `removed`
+    /// lists the deleted topics by name and id; with `None`, all topics are checked.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, gone: Option<&[(String, Uuid)]>) -> Step {
         let mut step = Step::default();
         for (topic, id) in gone.into_iter().flatten() {
@@ -777,7 +780,7 @@ impl GroupCoordinator {
         step
     }
 
-    /// Sessions begin.
+    /// Starts the session timers and the offset expiration timer after log replay.
     pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
         self.expire_at = Some(context.now_ms + self.config.retention_check_interval_ms);
         let ids: Vec<String> = self.groups.keys().cloned().collect();
@@ -791,18 +794,18 @@ impl GroupCoordinator {
             self.weigh(&id);
             self.forget_if_blank(&id);
         }
-        assert!(step.records.is_empty() && step.replies.is_empty(), "a load decides nothing");
+        assert!(step.records.is_empty() && step.replies.is_empty(), "loading groups must not produce records or replies");
     }
 
-    /// The producer's transaction has ended.
+    /// Commits or discards the producer's pending transactional offsets.
     pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
         self.offsets.transaction_ended(producer_id, committed);
     }
 
-    /// Takes a record of the log.
+    /// Applies one record of the log.
     ///
     /// # Errors
-    /// If it is none that this coordinator writes.
+    /// Fails if the record is malformed or of an unknown type.
     pub(crate) fn replay(
         &mut self,
         offset: i64,
@@ -833,16 +836,16 @@ impl GroupCoordinator {
                     }
                 }
             }
-            // What topics a group read was kept by earlier versions of Kafka.
+            // Subscription metadata written by older Kafka versions; ignored.
             ConsumerGroupPartitionMetadataKey::RECORD_TYPE => {}
             kind => match Change::read(kind, key, value)? {
                 Some((group, change)) => self.replay_change(group, change),
                 None => match share::records::Change::read(kind, key, value)? {
                     Some((group, change)) => self.replay_share_change(group, change),
-                    // A later version's.
+                    // A record type from a newer version.
                     None => {
                         return Err(DecodeError::UnsupportedVersion {
-                            name: "the record type of a group",
+                            name: "group record type",
                             version: kind,
                         });
                     }
@@ -852,7 +855,7 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    /// A group that has ended may still have offsets, until their own tombstones.
+    /// Replays a group's tombstone. The group's offsets remain until their own tombstones are replayed.
     fn replay_end(&mut self, id: &str) {
         self.groups.remove(id);
         if self.offsets.has_any(id) {
@@ -862,7 +865,7 @@ impl GroupCoordinator {
 
     fn replay_change(&mut self, id: String, change: Change) {
         if !matches!(self.groups.get(&id), Some(Group::Consumer(_))) {
-            // A tombstone of a group that is not there any more, or is of the other kind by now, begins none.
+            // A tombstone must not create a group that was deleted or has changed type.
             if !matches!(
                 change,
                 Change::Group { .. } | Change::Member(..) | Change::Specific(ConsumerChange::Regex(..))
@@ -879,7 +882,7 @@ impl GroupCoordinator {
     }
 }
 
-/// Share groups, replayed.
+/// Replay of share group records.
 impl GroupCoordinator {
     fn replay_share_change(&mut self, id: String, change: share::records::Change) {
         use share::records::{Change, ShareChange};

@@ -1,4 +1,4 @@
-//! Offsets of groups: committed, also within transactions, fetched, deleted, expired.
+//! Handlers for OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete, and offset expiration.
 
 use super::classic::ClassicGroup;
 use super::{Group, GroupCoordinator, GroupReply};
@@ -18,10 +18,10 @@ use crate::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
 
-/// What an offset's record takes besides its strings, at most, in bytes.
+/// Maximum size of an offset record in bytes, excluding its strings.
 const RECORD_BYTES: usize = 60;
 
-/// From this OffsetCommit version on clients know of member epochs, and of groups that are not there.
+/// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
 const COMMIT_KNOWS_EPOCHS: i16 = 9;
 
 impl GroupCoordinator {
@@ -77,7 +77,7 @@ impl GroupCoordinator {
         GroupReply::Commit(OffsetCommitResponse { topics, ..Default::default() }).into()
     }
 
-    /// Whoever commits without being a member makes the group that the offsets are for.
+    /// Creates a group without members for a client that commits offsets without joining (negative generation).
     fn make_simple(&mut self, id: &str, generation: i32, knows_missing_groups: bool) -> Result<(), ErrorCode> {
         match generation {
             ..0 => {
@@ -98,11 +98,11 @@ impl GroupCoordinator {
         producer: Option<Producer>,
         (largest_record, step): (usize, &mut Step),
     ) -> ErrorCode {
-        // Who asked may not have seen yet that the topic is gone.
+        // The topic may have been deleted after the caller checked it.
         if committed.topic_id.is_none() {
             return ErrorCode::UnknownTopicOrPartition;
         }
-        // Kafka counts the characters of a Java string, whatever the config's name says.
+        // Kafka counts UTF-16 code units, although the config's name says bytes.
         let longest = self.config.longest_metadata;
         if committed.metadata.len() > longest && committed.metadata.encode_utf16().count() > longest {
             return ErrorCode::OffsetMetadataTooLarge;
@@ -125,7 +125,7 @@ impl GroupCoordinator {
         let instance_id = request.group_instance_id.as_deref();
         let checked = match self.groups.get_mut(id) {
             Some(Group::Classic(group)) => group.check_commit(member_id, instance_id, generation, true),
-            // Producers know this error alone, upon which they abort and go on.
+            // Producers only understand ILLEGAL_GENERATION, on which they abort the transaction and continue.
             Some(Group::Consumer(group)) => {
                 group.check_commit(member_id, instance_id, generation, true, true).map_err(|error| match error {
                     ErrorCode::StaleMemberEpoch => ErrorCode::IllegalGeneration,
@@ -188,7 +188,7 @@ impl GroupCoordinator {
         GroupReply::Fetch(OffsetFetchResponseGroup { group_id, topics, error_code: 0 }, room).into()
     }
 
-    /// `None` if there is no room for it.
+    /// Fetches one topic's offsets and subtracts their size from `bytes_left`. Returns `None` if they do not fit.
     fn fetch_topic(
         &self,
         group: &str,
@@ -252,7 +252,7 @@ impl GroupCoordinator {
         GroupReply::DeleteOffsets(OffsetDeleteResponse { topics, ..Default::default() }).into()
     }
 
-    /// Offsets that nobody has refreshed for long, and groups that have nothing else.
+    /// Deletes offsets whose retention has passed, then deletes groups that have neither members nor offsets.
     pub(super) fn expire_offsets(&mut self, context: &mut Context<'_>, step: &mut Step) {
         let (groups, now_ms, retention_ms) = (&self.groups, context.wall_clock_ms, self.config.retention_ms);
         let is_expired = |group: &str, topic: &str, committed: &CommittedOffset| {
@@ -267,7 +267,7 @@ impl GroupCoordinator {
             }
         };
         self.offsets.expire(is_expired, step);
-        // Also those that never had any; only share groups stay.
+        // This includes groups that never had offsets. Share groups are kept.
         let has_nothing = |id: &String, group: &Group| !matches!(group, Group::Share(_)) && !self.offsets.has_any(id);
         let bare = self.groups.iter().filter(|(id, group)| has_nothing(id, group));
         let bare: Vec<String> = bare.map(|(id, _)| id.clone()).collect();

@@ -14,50 +14,51 @@ use crate::coordinator::passes::Piece;
 use crate::protocol::Uuid;
 use crate::protocol::value::encode_value;
 
-/// A change of a group. Those without content are tombstones.
+/// A change to a consumer group, stored as one log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change<M, C, S> {
-    /// The group's epoch, and a hash of the topics that it reads.
+    /// Sets the group epoch and the hash of the subscribed topics.
     Group {
-        /// Grows with each change of members, subscriptions or topics.
+        /// Increases with every change of members, subscriptions or topics.
         epoch: i32,
-        /// The hash.
+        /// The hash of the subscribed topics' metadata.
         hash: i64,
     },
-    /// There is no such group.
+    /// Deletes the group.
     GroupEnd,
-    /// Who a member is and what it wants.
+    /// Sets a member's identity and subscription.
     Member(String, M),
-    /// There is no such member.
+    /// Deletes a member.
     MemberEnd(String),
-    /// The epoch that the targets are for.
+    /// Sets the group epoch for which the target assignment was computed.
     TargetEpoch(i32),
-    /// There are no targets.
+    /// Deletes the target assignment epoch.
     TargetEpochEnd,
-    /// What a member is to have.
+    /// Sets a member's target assignment.
     Target(String, Assignment),
-    /// It is to have nothing.
+    /// Deletes a member's target assignment.
     TargetEnd(String),
-    /// What a member has.
+    /// Sets a member's current assignment.
     Current(String, C),
-    /// It has nothing.
+    /// Deletes a member's current assignment.
     CurrentEnd(String),
     /// A record or tombstone that only this group type has.
     Specific(S),
 }
 
-/// About what a record of a member takes besides what can be long, in bytes.
+/// Estimated size of the fixed-length part of a member record, in bytes.
 pub(super) const MEMBER_BYTES: usize = 100;
 
-/// Only what strings of requests make too long for its length field; a request has the same field.
-pub(super) const FITS: &str = "a group's strings came in requests";
+/// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
+/// the same limit.
+pub(super) const FITS: &str = "group strings came from requests, so they fit in a record";
 
-/// A record's content.
+/// Encodes a record value at version 0.
 pub(super) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
     Some(encode_value(value, 0).expect(FITS))
 }
 
-/// Partitions by topic, without empty ones.
+/// Collects partitions into an assignment, skipping topics without partitions.
 pub(super) fn assignment(partitions: impl Iterator<Item = (Uuid, Vec<i32>)>) -> Assignment {
     let mut all = Assignment::new();
     for (topic, partitions) in partitions.filter(|(_, partitions)| !partitions.is_empty()) {
@@ -145,7 +146,7 @@ macro_rules! impl_change_codec {
             }
 
             impl Change {
-                /// The record of the change.
+                /// Encodes the change as a log record of `group`.
                 pub(crate) fn record(&self, group: &str) -> Record {
                     let (key, value) = match self {
                         Change::Group { epoch, hash } => {
@@ -179,10 +180,10 @@ macro_rules! impl_change_codec {
                     Record { key, value }
                 }
 
-                /// The group and the change that a record of this type holds; `None` if the type is another's.
+                /// Decodes a record into its group id and change. Returns `None` if it is not a consumer group record.
                 ///
                 /// # Errors
-                /// If it cannot be read.
+                /// Fails if the record is malformed.
                 pub(crate) fn read(
                     record_type: i16,
                     key: &[u8],

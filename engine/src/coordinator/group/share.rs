@@ -1,10 +1,14 @@
-//! A share group (KIP-932): members read the same partitions together.
+//! A share group (KIP-932), whose members consume the same partitions cooperatively.
 //!
-//! Like a [consumer group](super::consumer), but nobody has to give anything up: a partition may be of several
-//! members, so that a member is at its target at once. What a partition's members share is kept by the share
-//! coordinator, which must know of a partition before any member gets it: partitions are first *initializing*, and
-//! *initialized* when whoever drives this machine has said that it knows ([`ShareGroup::initialized`]). Invariant:
-//! only initialized partitions are in a target. All state but the deadlines is made of [`records`].
+//! It works like a [consumer group](super::consumer) without revocation: a partition may be assigned to several
+//! members, so a member reaches its target immediately.
+//!
+//! The share coordinator stores each partition's delivery state, and must create that state before the partition is
+//! assigned. A partition is therefore *initializing* until the driver confirms this ([`ShareGroup::initialized`]), and
+//! *initialized* afterwards.
+//!
+//! Invariant: target assignments contain only initialized partitions. All state except deadlines is built from
+//! [`records`].
 
 pub(crate) mod assignor;
 pub mod offsets;
@@ -28,42 +32,42 @@ use crate::protocol::{ErrorCode, Uuid};
 use offsets::{Initialization, StatePartitions};
 use records::{Change, ShareChange};
 
-/// The epoch of a member that leaves.
+/// The member epoch sent to leave the group.
 const LEAVES: i32 = -1;
 
-/// A member.
+/// A member of a share group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Member {
-    /// Who it is and what it wants.
+    /// The member's identity and subscription.
     pub metadata: Metadata,
-    /// What it has.
+    /// The member's current epoch and partitions.
     pub current: Current,
     session_deadline: Option<u64>,
 }
 
-/// Who a member is and what it wants.
+/// A share group member's identity and subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Metadata {
-    /// Where it runs.
+    /// The rack of the client.
     pub rack_id: Option<String>,
-    /// Its client.
+    /// The member's client id and host.
     pub client: Client,
-    /// The topics that it reads.
+    /// The names of the subscribed topics.
     pub subscribed: BTreeSet<String>,
 }
 
-/// What a member has.
+/// A share group member's current epoch and partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Current {
-    /// The epoch that it has reached.
+    /// The member epoch.
     pub epoch: i32,
-    /// The one before, which it may still be in if an answer was lost.
+    /// The previous member epoch, which the client may still use if a response was lost.
     pub previous_epoch: i32,
-    /// What it reads.
+    /// The partitions that the member may consume.
     pub assigned: Assignment,
 }
 
-/// A group.
+/// The membership and assignments of a share group (KIP-932).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ShareGroup {
     id: String,
@@ -72,13 +76,13 @@ pub(crate) struct ShareGroup {
     members: BTreeMap<String, Member>,
     assignment_epoch: i32,
     targets: BTreeMap<String, Assignment>,
-    /// What the share coordinator knows of; `None` if nothing was ever recorded.
+    /// The partitions that have state in the share coordinator. `None` if none were ever recorded.
     partitions: Option<StatePartitions>,
     topics_changed: bool,
 }
 
 impl ShareGroup {
-    /// A group without members.
+    /// Creates an empty group.
     pub(crate) fn new(id: &str) -> ShareGroup {
         ShareGroup { id: id.to_owned(), topics_changed: true, ..Default::default() }
     }
@@ -88,37 +92,37 @@ impl ShareGroup {
         self.apply(change);
     }
 
-    /// Whether it has no members.
+    /// Returns true if the group has no members.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Whether it has never had any.
+    /// Returns true if the group has never had members.
     pub(crate) fn is_blank(&self) -> bool {
         self.members.is_empty() && self.epoch == 0
     }
 
-    /// Kafka's name of its state.
+    /// Returns Kafka's name for the group's state.
     pub(crate) fn state(&self) -> &'static str {
         if self.members.is_empty() { "Empty" } else { "Stable" }
     }
 
-    /// When it wants [`ShareGroup::tick`].
+    /// Returns when [`ShareGroup::tick`] should next be called.
     pub(crate) fn deadline(&self) -> Option<u64> {
         self.members.values().filter_map(|member| member.session_deadline).min()
     }
 
-    /// When the member does.
+    /// Returns when a member's session expires.
     pub(crate) fn deadline_of(&self, member_id: &str) -> Option<u64> {
         self.members.get(member_id)?.session_deadline
     }
 
-    /// Whether a member reads the topic.
+    /// Returns true if any member subscribes to `topic`.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         self.members.values().any(|member| member.metadata.subscribed.contains(topic))
     }
 
-    /// Its members' sessions begin now.
+    /// Starts the members' session timers after log replay.
     pub(crate) fn loaded(&mut self, turn: &mut Turn<'_, '_>) {
         let deadline = turn.context.now_ms + self.session_timeout_ms(turn);
         for member in self.members.values_mut() {
@@ -131,7 +135,7 @@ impl ShareGroup {
         own.unwrap_or(turn.config.share.session_timeout_ms)
     }
 
-    /// Topics that its members read.
+    /// Returns the union of the members' subscriptions.
     fn subscribed(&self) -> BTreeSet<&str> {
         self.members.values().flat_map(|member| &member.metadata.subscribed).map(String::as_str).collect()
     }
@@ -140,7 +144,7 @@ impl ShareGroup {
         super::consumer::hash_of(self.subscribed().into_iter(), topics)
     }
 
-    /// Topics are other ones than before: what is gone is not kept, the rest is looked at with the next heartbeat.
+    /// Drops the partitions of deleted topics. Other topic changes are picked up by the next heartbeat.
     pub(crate) fn topics_changed(&mut self, turn: &mut Turn<'_, '_>) {
         self.topics_changed = true;
         let topics = turn.context.topics;
@@ -152,11 +156,11 @@ impl ShareGroup {
 
 /// Heartbeats.
 impl ShareGroup {
-    /// A member says that it lives and what it wants; it is told what it reads. The second value is what the share
-    /// coordinator is to be told.
+    /// Handles ShareGroupHeartbeat. Returns the response and the partitions, if any, that the share coordinator must
+    /// initialize.
     ///
     /// # Errors
-    /// Kafka's error and why; the group is then as it was.
+    /// Returns the Kafka error code and message. The group is unchanged.
     pub(crate) fn heartbeat(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -180,7 +184,7 @@ impl ShareGroup {
         self.reconcile(turn, id);
         let deadline = turn.context.now_ms + self.session_timeout_ms(turn);
         let interval_ms = turn.context.topics.group_number(&self.id, "share.heartbeat.interval.ms");
-        let member = self.members.get_mut(id).expect("the member is there now");
+        let member = self.members.get_mut(id).expect("the member exists after its update");
         member.session_deadline = Some(deadline);
         let told = epoch == 0
             || request.subscribed_topic_names.is_some()
@@ -225,7 +229,7 @@ impl ShareGroup {
         Ok(())
     }
 
-    /// Whether partitions that can be read are in nobody's target, or some that cannot are.
+    /// Returns true if the target assignments do not cover exactly the initialized partitions of the subscribed topics.
     fn awaits_assignment(&self, topics: &Topics) -> bool {
         let Some(known) = &self.partitions else { return false };
         let mut assigned = Assignment::new();
@@ -235,7 +239,8 @@ impl ShareGroup {
         known.readable(&self.subscribed(), topics) != assigned
     }
 
-    /// A new group epoch if something has changed, and its targets.
+    /// Bumps the group epoch if `changed` is set or the subscribed topics changed, and computes the target assignment
+    /// for a new epoch.
     fn follow(&mut self, turn: &mut Turn<'_, '_>, changed: bool) {
         if changed || self.topics_changed {
             self.topics_changed = false;
@@ -298,19 +303,19 @@ impl ShareGroup {
         self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
     }
 
-    /// Members that were silent for too long are out.
+    /// Removes members whose session has expired.
     pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) {
         let now_ms = turn.context.now_ms;
         let is_late = |member: &Member| member.session_deadline.is_some_and(|deadline| deadline <= now_ms);
         let late: Vec<String> =
             self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
         for id in late {
-            tracing::info!(group = self.id, member = id, "a member is late and is removed");
+            tracing::info!(group = self.id, member = id, "session timed out; removing the member from the share group");
             self.remove(turn, &id);
         }
     }
 
-    /// The records that end a group without members.
+    /// Writes the tombstones that delete an empty group.
     pub(crate) fn end(&mut self, turn: &mut Turn<'_, '_>) {
         for id in self.targets.keys().cloned().collect::<Vec<_>>() {
             self.change(turn, Change::TargetEnd(id));
@@ -320,7 +325,7 @@ impl ShareGroup {
         self.change(turn, Change::GroupEnd);
     }
 
-    /// The group for ShareGroupDescribe.
+    /// Builds the group's entry in a ShareGroupDescribe response.
     pub(crate) fn describe(&self, topics: &Topics) -> DescribedGroup<'static> {
         let described = |assignment: &Assignment| {
             let topic = |(id, partitions): (&Uuid, &BTreeSet<i32>)| {
@@ -350,10 +355,10 @@ impl ShareGroup {
     }
 }
 
-/// What can be said against a heartbeat without its group.
+/// Validates the fields of a ShareGroupHeartbeat request that do not depend on group state.
 ///
 /// # Errors
-/// INVALID_REQUEST, and why.
+/// INVALID_REQUEST, with the reason.
 pub(crate) fn check_heartbeat(request: &ShareGroupHeartbeatRequest<'_>) -> Result<(), Failure> {
     let invalid = |why: &str| Err(Failure(ErrorCode::InvalidRequest, why.to_owned()));
     if request.member_id.trim().is_empty() {
@@ -396,11 +401,11 @@ fn heartbeat_assignment(assigned: &Assignment) -> HeartbeatAssignment {
 }
 
 impl ShareGroup {
-    /// Makes the change.
+    /// Applies a change to the in-memory state.
     pub(crate) fn apply(&mut self, change: Change) {
         match change {
             Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
-            // Whoever holds the group removes it.
+            // The coordinator removes the group itself.
             Change::GroupEnd => {}
             Change::Member(id, metadata) => self.members.entry(id).or_default().metadata = metadata,
             Change::MemberEnd(id) => drop(self.members.remove(&id)),

@@ -1,7 +1,8 @@
-//! Groups and offsets, written anew so that the log before can go (see [`super::super::passes`]).
+//! Writes a snapshot of all groups and offsets, so that older log records can be deleted (see
+//! [`super::super::snapshots`]).
 //!
-//! Groups come first, by id, a large one member by member; offsets follow. Invariant: what is written of a group is
-//! what its records in the log say, not what it is about to become.
+//! Groups are written first, in id order, and a large group may span several chunks. Offsets follow. Invariant: a
+//! group's snapshot repeats its persisted state, never that of an unfinished rebalance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,21 +11,22 @@ use super::{Group, GroupCoordinator};
 use crate::coordinator::passes::{Piece, Progress};
 use crate::coordinator::{Context, Record, Step};
 
-/// How far a pass has come.
+/// The position of a snapshot among the groups.
 #[derive(Debug, Default)]
 pub(super) enum Place {
-    /// Nothing is written.
+    /// No group has been written yet.
     #[default]
     Start,
-    /// All groups up to this one, and of this one the members up to that one.
+    /// Written up to and including this member (second field) of this group (first field).
     Member(String, String),
-    /// All groups up to this one.
+    /// Written up to and including this group.
     Group(String),
-    /// All groups.
+    /// All groups have been written.
     Groups,
 }
 
-/// Ids after `after` of members, and of those that have left and whose target assignment the log still has.
+/// Returns the member ids greater than `after`, including former members that still have a target assignment in the
+/// log.
 pub(super) fn ids_after<'a, M, T>(
     members: &'a BTreeMap<String, M>,
     targets: &'a BTreeMap<String, T>,
@@ -36,14 +38,15 @@ pub(super) fn ids_after<'a, M, T>(
 }
 
 impl GroupCoordinator {
-    /// A step's records stand in the log, the first at this offset.
+    /// Reports that a step's records were appended, starting at `first_offset`.
     pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.passes.note(offset, record.size_bytes());
         }
     }
 
-    /// Writes another piece of the state; begins with it if it is time.
+    /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
+    /// enough.
     pub(super) fn write_anew(&mut self, context: &Context<'_>, step: &mut Step) {
         if !self.passes.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();
@@ -74,7 +77,7 @@ impl GroupCoordinator {
                 self.place = Place::Groups;
                 return;
             };
-            // A group that has ended since, and its members, have their tombstones.
+            // If the group was deleted since the last chunk, its tombstones are already in the log.
             let after = after.filter(|(of, _)| *of == id).map(|(_, member)| member.as_str());
             piece.look();
             let last = match group {
@@ -94,7 +97,7 @@ impl GroupCoordinator {
 }
 
 impl Group {
-    /// About what its records take, in bytes.
+    /// Returns the estimated size of the group's records, in bytes.
     fn size_bytes(&self) -> u64 {
         match self {
             Group::Classic(group) => group.record().map_or(0, |record| record.size_bytes() as u64),

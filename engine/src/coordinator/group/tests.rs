@@ -1,4 +1,5 @@
-//! Groups at their boundary: requests in, answers and records out, and the same again after a replay.
+//! Tests of the group coordinator through its interface: they send requests, check replies and records, and check again
+//! after log replay.
 
 use super::*;
 use crate::coordinator::{Record, TopicInfo, Topics};
@@ -15,10 +16,10 @@ mod consumer;
 mod share;
 mod snapshot;
 
-/// Reached by no test.
+/// Large enough that no test triggers a snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
 
-/// A coordinator, its log and its clock.
+/// A group coordinator with an in-memory log and a manual clock.
 pub(in crate::coordinator::group) struct Bench {
     coordinator: GroupCoordinator,
     log: Vec<(Option<Producer>, Record)>,
@@ -82,11 +83,11 @@ impl Bench {
         let step = act(&mut self.coordinator, &mut context);
         self.log.extend(step.records.into_iter().map(|record| (step.producer, record)));
         for (ticket, reply) in step.replies {
-            assert!(self.replies.insert(ticket, reply).is_none(), "a ticket is answered once");
+            assert!(self.replies.insert(ticket, reply).is_none(), "each ticket gets only one reply");
         }
     }
 
-    /// Asks; the answer may come later.
+    /// Sends a request and returns its ticket. The reply may arrive later.
     pub(in crate::coordinator::group) fn send(&mut self, mut request: GroupRequest) -> Ticket {
         if let Some((mut look_up, _)) = self.coordinator.look_up(self.now_ms, &request)
             && let GroupRequest::ConsumerHeartbeat { looked_up, .. } = &mut request
@@ -104,29 +105,29 @@ impl Bench {
         self.replies.remove(&ticket)
     }
 
-    /// Asks; the answer comes at once.
+    /// Sends a request and returns its reply, which must be immediate.
     pub(in crate::coordinator::group) fn ask(&mut self, request: GroupRequest) -> Reply {
         let ticket = self.send(request);
-        self.reply(ticket).expect("an answer at once")
+        self.reply(ticket).expect("the request gets an immediate reply")
     }
 
-    /// Lets time pass, deadline by deadline.
+    /// Advances the clock by `ms`, ticking the coordinator at each deadline.
     pub(in crate::coordinator::group) fn pass(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= end) {
             self.now_ms = self.now_ms.max(next);
             self.step(GroupCoordinator::tick);
             let after = self.coordinator.next_deadline();
-            assert!(after.is_none_or(|after| after > self.now_ms), "a tick does what is due");
+            assert!(after.is_none_or(|after| after > self.now_ms), "a tick clears all expired deadlines");
         }
         self.now_ms = end;
     }
 
-    /// What a crash leaves: the log.
+    /// Simulates a crash by rebuilding the coordinator from its log.
     pub(in crate::coordinator::group) fn restart(&mut self) {
         let mut again = GroupCoordinator::new(self.coordinator.config.clone(), SNAPSHOT_AFTER_BYTES);
         for (offset, (producer, record)) in (0..).zip(&self.log) {
-            again.replay(offset, *producer, &record.key, record.value.as_deref()).expect("own records are read");
+            again.replay(offset, *producer, &record.key, record.value.as_deref()).expect("the coordinator can replay its own records");
         }
         self.coordinator = again;
         self.replies.clear();
@@ -176,7 +177,7 @@ impl Bench {
         }
     }
 
-    /// Names the partition so often in one request.
+    /// Sends an OffsetFetch request that lists the same partition `times` times.
     pub(in crate::coordinator::group) fn fetch_again_and_again(&mut self, group: &str, times: usize) -> ErrorCode {
         let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
@@ -215,7 +216,7 @@ impl Bench {
 }
 
 pub(in crate::coordinator::group) fn error(code: i16) -> ErrorCode {
-    ErrorCode::from_code(code).expect("a code of Kafka's")
+    ErrorCode::from_code(code).expect("the error code is a known Kafka code")
 }
 
 pub(in crate::coordinator::group) fn commit_request(

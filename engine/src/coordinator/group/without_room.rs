@@ -1,19 +1,19 @@
-//! Decisions while nothing can be recorded: the disk is full, or its writes lag far behind.
+//! Request handling while no records can be appended, because the disk is full or writes lag far behind.
 //!
-//! Members live on, and whoever only asks is answered. What would need a record is refused, or put off if it is due by
-//! itself. Invariant: a decision that is refused leaves the groups as they were.
+//! Members keep their sessions and read-only requests are served. A request that needs a record is rejected, and a
+//! timer that needs one is postponed. Invariant: a rejected request leaves the groups unchanged.
 
 use super::share::requests::ShareGroupRequest;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
 
-/// What a request may change.
+/// The state that a request may modify.
 pub(super) enum Reach<'r> {
     Nothing,
-    /// This group, but no offsets.
+    /// Only this group, and no offsets.
     Group(&'r str),
-    /// More than that, or it needs a record in any case.
+    /// Offsets or several groups; also used for requests that always write a record.
     More,
 }
 
@@ -39,7 +39,7 @@ impl GroupRequest {
         }
     }
 
-    /// Whether it records nothing as a rule, so that it does not wait until something can be recorded.
+    /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
     pub(crate) fn is_urgent(&self) -> bool {
         let is_heartbeat = matches!(
             self,
@@ -52,7 +52,7 @@ impl GroupRequest {
 }
 
 impl GroupCoordinator {
-    /// Takes a request that must not need a record.
+    /// Handles a request without writing. Rejects it with COORDINATOR_NOT_AVAILABLE if it needs a record.
     pub(super) fn handle_without_room(
         &mut self,
         context: &mut Context<'_>,
@@ -70,7 +70,7 @@ impl GroupCoordinator {
         step.unwrap_or_else(|| Step::refused(ticket, ErrorCode::CoordinatorNotAvailable))
     }
 
-    /// Lets a group act unless that needs a record.
+    /// Runs `act` on group `id`. If that produces records, rolls the group back and returns `None`.
     pub(super) fn attempt(
         &mut self,
         context: &mut Context<'_>,
@@ -82,7 +82,7 @@ impl GroupCoordinator {
         if step.records.is_empty() {
             return Some(step);
         }
-        // Whoever is answered in the step still waits.
+        // Roll back. The step's replies are discarded, so their requests remain pending.
         self.forget(id);
         if let Some(group) = before {
             self.restore(id, group);

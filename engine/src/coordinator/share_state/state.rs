@@ -1,4 +1,4 @@
-//! The state of a share partition as it is recorded, and its records.
+//! The durable state of a share partition and its encoding as log records.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 use crate::protocol::value::{encode_key, encode_value};
 
-/// Records of a share partition that have the same fate.
+/// A range of offsets with the same delivery state and delivery count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Batch {
-    /// The first offset.
+    /// The first offset of the range.
     pub first: i64,
-    /// The last offset.
+    /// The last offset of the range, inclusive.
     pub last: i64,
-    /// What may be done to them; see `RecordState`.
+    /// The delivery state code; see `RecordState`.
     pub state: i8,
-    /// How often they have been given out.
+    /// How many times the records have been delivered.
     pub deliveries: i16,
 }
 
 impl Batch {
-    /// Whether a log can have such offsets.
+    /// Returns true if the offsets form a non-empty range that can exist in a log.
     pub(crate) fn is_range(&self) -> bool {
         0 <= self.first && self.first <= self.last && self.last < i64::MAX
     }
@@ -56,7 +56,8 @@ impl From<&Batch> for read_share_group_state::StateBatch {
     }
 }
 
-/// The batches of `known`, changed by `new` in its order, from the start offset on (−1: all).
+/// Overlays the batches of `new`, in order, on `known`. Merges equal neighbours and drops offsets below `start_offset`
+/// (−1 keeps all).
 pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<Batch> {
     let mut all: BTreeMap<i64, Batch> = BTreeMap::new();
     for batch in known.iter().chain(new).filter(|batch| batch.is_range()) {
@@ -85,29 +86,29 @@ pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<
     combined
 }
 
-/// A share partition's state.
+/// The durable state of one share partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ShareState {
-    /// The number of its last snapshot.
+    /// The sequence number of the latest snapshot.
     pub snapshot_epoch: i32,
-    /// Which life of the share partition it is of.
+    /// The epoch of the initialization that this state belongs to.
     pub state_epoch: i32,
     /// The epoch of the leader that wrote last.
     pub leader_epoch: i32,
-    /// Where it starts, −1 if the leader shall choose.
+    /// The start offset, or −1 if the leader must choose it.
     pub start_offset: i64,
-    /// When the last snapshot's content and the snapshot itself were made, in ms since 1970.
+    /// When the latest snapshot's content was created, in milliseconds since the Unix epoch.
     pub created_ms: i64,
-    /// See `created_ms`.
+    /// When the latest snapshot was written or rewritten, in milliseconds since the Unix epoch.
     pub written_ms: i64,
-    /// What is known after the start.
+    /// The recorded delivery state from the start offset on.
     pub batches: Vec<Batch>,
-    /// Updates since the last snapshot.
+    /// The number of update records since the last snapshot.
     pub updates: u32,
 }
 
 impl ShareState {
-    /// Makes a change.
+    /// Applies an update. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
     pub(crate) fn take(&mut self, leader_epoch: i32, start_offset: i64, batches: &[Batch]) {
         if leader_epoch != UNKNOWN {
             self.leader_epoch = leader_epoch;
@@ -118,7 +119,7 @@ impl ShareState {
         self.batches = combine(&self.batches, batches, self.start_offset);
     }
 
-    /// Takes an update's record.
+    /// Applies an update record from the log.
     pub(crate) fn take_update(&mut self, value: ShareUpdateValue) {
         let batch = |batch: &share_update_value::StateBatch| Batch {
             first: batch.first_offset,
@@ -131,7 +132,7 @@ impl ShareState {
         self.updates += 1;
     }
 
-    /// The state of a snapshot's record.
+    /// Builds the state from a snapshot record.
     pub(crate) fn from_snapshot(value: ShareSnapshotValue) -> ShareState {
         let batch = |batch: &share_snapshot_value::StateBatch| Batch {
             first: batch.first_offset,
@@ -152,15 +153,16 @@ impl ShareState {
     }
 }
 
-/// Only what strings of requests make too long for its length field; a request has the same field.
-const FITS: &str = "a group's id came in a request";
+/// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
+/// the same limit.
+const FITS: &str = "the group id came from a request, so it fits in a record";
 
 fn snapshot_key(key: &SharePartitionKey) -> bytes::Bytes {
     let key = ShareSnapshotKey { group_id: (&*key.group).into(), topic_id: key.topic_id, partition: key.partition };
     encode_key(&key).expect(FITS)
 }
 
-/// The record of a whole state.
+/// Encodes the full state as a snapshot record.
 pub(crate) fn snapshot_record(key: &SharePartitionKey, state: &ShareState) -> Record {
     let batch = |batch: &Batch| share_snapshot_value::StateBatch {
         first_offset: batch.first,
@@ -180,7 +182,7 @@ pub(crate) fn snapshot_record(key: &SharePartitionKey, state: &ShareState) -> Re
     Record { key: snapshot_key(key), value: Some(encode_value(&value, 0).expect(FITS)) }
 }
 
-/// The record of a change.
+/// Encodes a change as an update record.
 pub(crate) fn update_record(
     key: &SharePartitionKey,
     snapshot_epoch: i32,
@@ -200,7 +202,7 @@ pub(crate) fn update_record(
     Record { key: encode_key(&key).expect(FITS), value: Some(encode_value(&value, 0).expect(FITS)) }
 }
 
-/// The record that ends a state.
+/// Returns the tombstone that deletes a share partition's state.
 pub(crate) fn tombstone(key: &SharePartitionKey) -> Record {
     Record { key: snapshot_key(key), value: None }
 }
@@ -224,7 +226,7 @@ mod tests {
         assert_eq!(combine(&known, &[batch(3, 3, 0, 2)], 0).len(), 4);
         assert_eq!(combine(&known, &[], 30), []);
         assert_eq!(combine(&[], &[batch(1, 1, 2, 1), batch(2, 2, 2, 1), batch(1, 2, 2, 1)], -1), [batch(1, 2, 2, 1)]);
-        assert_eq!(combine(&[], &[batch(5, 4, 2, 1)], -1), [], "what holds nothing");
+        assert_eq!(combine(&[], &[batch(5, 4, 2, 1)], -1), [], "an empty range is dropped");
     }
 
     #[test]

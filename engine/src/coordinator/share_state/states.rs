@@ -1,6 +1,6 @@
-//! The states of a coordinator's share partitions, and what they take.
+//! A map of share partition states that tracks its own memory use.
 //!
-//! The invariant: the sum of bytes is that of the states that are there. It does not know what a state means.
+//! Invariant: the byte count equals the sum of the sizes of the stored states.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::SharePartitionKey;
 use super::state::{Batch, ShareState};
 use crate::limits::SHARE_STATE_BYTES;
 
-/// States by their keys.
+/// Share partition states by key, with their total size.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct States {
     all: BTreeMap<SharePartitionKey, ShareState>,
@@ -20,7 +20,7 @@ fn bytes_of(key: &SharePartitionKey, state: &ShareState) -> usize {
 }
 
 impl States {
-    /// About what they take in memory.
+    /// Returns the estimated memory use of all states, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -47,14 +47,14 @@ impl States {
         self.all.insert(key, state);
     }
 
-    /// Whether it was there.
+    /// Removes a state. Returns true if it existed.
     pub(super) fn remove(&mut self, key: &SharePartitionKey) -> bool {
         let removed = self.all.remove(key);
         self.bytes -= removed.as_ref().map_or(0, |state| bytes_of(key, state));
         removed.is_some()
     }
 
-    /// Changes a state, if it is there.
+    /// Runs `change` on the state of `key`, if there is one, and updates the byte count.
     pub(super) fn update(&mut self, key: &SharePartitionKey, change: impl FnOnce(&mut ShareState)) {
         let Some(state) = self.all.get_mut(key) else { return };
         let before = bytes_of(key, state);

@@ -14,7 +14,7 @@ fn key(partition: i32) -> SharePartitionKey {
 struct Bench {
     machine: ShareCoordinator,
     topics: Topics,
-    /// From the offset on that a load needs.
+    /// The records that have not been pruned. The first is at offset `start`.
     log: Vec<Record>,
     start: i64,
     now_ms: u64,
@@ -58,13 +58,13 @@ impl Bench {
         step.replies
     }
 
-    /// Lets time pass, deadline by deadline.
+    /// Advances the clock by `ms`, ticking the coordinator at each deadline.
     fn pass(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         while let Some(next) = self.machine.next_deadline().filter(|next| *next <= end) {
             self.now_ms = next;
             assert!(self.step(ShareCoordinator::tick).is_empty());
-            assert!(self.machine.next_deadline().is_some_and(|after| after > next), "a tick does what is due");
+            assert!(self.machine.next_deadline().is_some_and(|after| after > next), "a tick clears all expired deadlines");
         }
         self.now_ms = end;
     }
@@ -73,7 +73,7 @@ impl Bench {
         let request = ShareRequest { key: key(partition), action };
         match &self.step(|machine, context| machine.handle(context, 9, request))[..] {
             [(9, Reply::Share(reply))] => reply.clone(),
-            other => panic!("one answer, not {other:?}"),
+            other => panic!("expected one share reply, got {other:?}"),
         }
     }
 
@@ -105,11 +105,11 @@ impl Bench {
         }
     }
 
-    /// The machine that a restart makes of the log.
+    /// Returns a new coordinator built by replaying the log.
     fn restarted(&self) -> ShareCoordinator {
         let mut machine = ShareCoordinator::new(self.machine.config.clone());
         for (offset, record) in (self.start..).zip(&self.log) {
-            machine.replay(offset, &record.key, record.value.as_deref()).expect("its own record");
+            machine.replay(offset, &record.key, record.value.as_deref()).expect("the coordinator can replay its own records");
         }
         machine
     }
@@ -139,13 +139,13 @@ fn states_are_begun_changed_and_read_and_survive_restarts() {
         assert_eq!(bench.restarted().states, bench.machine.states, "after write {at}");
     }
     let snapshots = bench.log.iter().filter(|record| record.key[..2] == [0, 0]).count();
-    assert_eq!((bench.log.len(), snapshots), (11, 3), "one at first, and one after each three updates");
-    let read = bench.read(0).expect("it is there");
+    assert_eq!((bench.log.len(), snapshots), (11, 3), "one initial snapshot and one after every three updates");
+    let read = bench.read(0).expect("the state is readable");
     assert_eq!((read.start_offset, read.batches.len(), read.batches[0].first_offset), (9, 5, 10));
     let delete = |newest_epoch| ShareAction::Delete { newest_epoch };
-    assert_eq!(bench.done(0, delete(0)), Err(ErrorCode::FencedStateEpoch), "the group has begun it anew");
+    assert_eq!(bench.done(0, delete(0)), Err(ErrorCode::FencedStateEpoch), "a delete with an older epoch is fenced");
     assert_eq!(bench.done(0, delete(1)), Ok(()));
-    assert_eq!(bench.done(0, delete(1)), Ok(()), "it is gone already");
+    assert_eq!(bench.done(0, delete(1)), Ok(()), "deleting a missing state succeeds");
     assert_eq!((bench.restarted().states.len(), bench.machine.memory_bytes()), (0, 0));
 }
 
@@ -154,7 +154,7 @@ fn a_write_that_is_overtaken_does_not_bring_accepted_records_back() {
     let mut bench = Bench::new(500);
     assert_eq!((bench.initialize(1, 0), bench.write(0, 0, 0, 9)), (Ok(()), Ok(())));
     assert_eq!((bench.write(0, 10, 20, 29), bench.write(0, 0, 10, 19)), (Ok(()), Ok(())));
-    let read = bench.read(1).expect("it is there");
+    let read = bench.read(1).expect("the state is readable");
     let accepted: Vec<_> = read.batches.iter().map(|batch| batch.first_offset..=batch.last_offset).collect();
     assert_eq!((read.start_offset, accepted), (10, vec![10..=29]));
     assert_eq!(bench.restarted().states, bench.machine.states);
@@ -163,7 +163,7 @@ fn a_write_that_is_overtaken_does_not_bring_accepted_records_back() {
 #[test]
 fn older_epochs_are_fenced() {
     let mut bench = Bench::new(500);
-    bench.initialize(1, 0).expect("it is begun");
+    bench.initialize(1, 0).expect("initialization succeeds");
     assert_eq!(bench.read(4).map(|read| read.start_offset), Ok(0));
     assert_eq!(bench.read(3), Err(ErrorCode::FencedLeaderEpoch));
     assert_eq!(bench.write(3, 0, 0, 1), Err(ErrorCode::FencedLeaderEpoch));
@@ -199,28 +199,28 @@ fn what_is_not_there_is_refused_and_what_goes_is_forgotten() {
 #[test]
 fn the_log_is_as_long_as_its_states_need() {
     let mut bench = Bench::new(5);
-    bench.done(1, ShareAction::Initialize { state_epoch: 1, start_offset: 7 }).expect("it is begun");
-    bench.initialize(1, 0).expect("it is begun");
+    bench.done(1, ShareAction::Initialize { state_epoch: 1, start_offset: 7 }).expect("initialization succeeds");
+    bench.initialize(1, 0).expect("initialization succeeds");
     for round in 0..20 {
         for at in 0..30 {
             assert_eq!(bench.write(0, 30 * round + at, 30 * round + at, 30 * round + at), Ok(()));
             assert_eq!(bench.restarted().states, bench.machine.states);
         }
         bench.pass(300_000);
-        assert_eq!(bench.restarted().states, bench.machine.states, "a load needs nothing that was given up");
-        // What was written since the round before, and the snapshot of the one that is cold.
+        assert_eq!(bench.restarted().states, bench.machine.states, "the pruned log restores the full state");
+        // The log holds only the latest round's records and the cold partition's snapshot.
         assert!(bench.log.len() <= 40, "round {round}: {} records", bench.log.len());
     }
-    // Who is not written to is not snapshotted again and again.
+    // Idle partitions are not snapshotted repeatedly.
     bench.pass(600_000);
     let records = bench.start + bench.log.len() as i64;
     bench.pass(6_000_000);
     assert_eq!(bench.start + bench.log.len() as i64, records);
     assert!(bench.log.len() < 4, "{} records", bench.log.len());
-    let ShareReply::Summary(Ok(cold)) = bench.ask(1, ShareAction::Summarize) else { panic!("it is there") };
+    let ShareReply::Summary(Ok(cold)) = bench.ask(1, ShareAction::Summarize) else { panic!("expected a summary of the cold partition") };
     assert_eq!((cold.start_offset, cold.state_epoch), (7, 1));
 
-    // Of what is gone nothing is left, after a load too.
+    // The records of deleted states are all pruned, even after a restart.
     bench.topics = Topics::default();
     bench.step(ShareCoordinator::topics_changed);
     bench.machine = bench.restarted();
@@ -244,20 +244,20 @@ fn cold_states_are_snapshotted_a_bounded_part_at_a_time() {
         delivery_count: 1,
     };
     for partition in 0..=states {
-        bench.done(partition, ShareAction::Initialize { state_epoch: 1, start_offset: 0 }).expect("it is begun");
+        bench.done(partition, ShareAction::Initialize { state_epoch: 1, start_offset: 0 }).expect("initialization succeeds");
         let batches = (0..30_000).map(batch).collect();
         let write = ShareAction::Write { state_epoch: 1, leader_epoch: 0, start_offset: 0, batches };
-        bench.done(partition, write).expect("it is not too large");
+        bench.done(partition, write).expect("the write is within the batch limit");
     }
     for _ in 0..30 {
-        bench.write(0, 0, 0, 0).expect("it is known");
+        bench.write(0, 0, 0, 0).expect("the write succeeds");
     }
     bench.now_ms += 300_000;
     let mut rounds = 0;
     while bench.machine.next_deadline().is_some_and(|at| at <= bench.now_ms) {
         let before = bench.start + bench.log.len() as i64;
         bench.step(ShareCoordinator::tick);
-        assert!(bench.start + bench.log.len() as i64 - before <= 2, "two of them are more than enough");
+        assert!(bench.start + bench.log.len() as i64 - before <= 2, "a tick snapshots at most two large states");
         bench.now_ms += 1;
         rounds += 1;
     }
@@ -270,7 +270,7 @@ fn cold_states_are_snapshotted_a_bounded_part_at_a_time() {
 #[test]
 fn states_are_bounded() {
     let mut bench = Bench::new(500);
-    bench.initialize(1, 0).expect("it is begun");
+    bench.initialize(1, 0).expect("initialization succeeds");
     let batch = |at: i64| write_share_group_state::StateBatch {
         first_offset: at,
         last_offset: at,
@@ -284,8 +284,8 @@ fn states_are_bounded() {
     assert_eq!(write(&mut bench, 0, 41_000), Err(ErrorCode::InvalidRequest));
     assert_eq!(write(&mut bench, 0, 30_000), Ok(()));
     assert_eq!(write(&mut bench, 30_000, 11_000), Err(ErrorCode::InvalidRequest));
-    assert_eq!(bench.read(0).expect("it is there").batches.len(), 30_000, "a refusal changes nothing");
-    assert_eq!(write(&mut bench, 10, 20_000), Ok(()), "these are the same");
+    assert_eq!(bench.read(0).expect("the state is readable").batches.len(), 30_000, "a rejected write changes nothing");
+    assert_eq!(write(&mut bench, 10, 20_000), Ok(()), "rewriting existing batches stays within the limit");
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn keys_are_kafkas() {
         assert!(!SharePartitionKey::is_coordinator_key(wrong), "{wrong}");
     }
     let mut machine = Machine::Share(Box::new(ShareCoordinator::new(ShareConfig::default())));
-    machine.replay(0, None, &[0, 77], None).expect_err("a record of another kind");
+    machine.replay(0, None, &[0, 77], None).expect_err("an unknown record type is rejected");
 }
 
 #[test]
@@ -307,9 +307,9 @@ fn without_memory_no_state_begins_or_grows_and_the_others_go_on() {
     let request = ShareRequest { key: key(1), action: begin };
     let refused = bench.step(|machine, context| machine.handle(context, 9, request));
     assert_eq!(refused, [(9, Reply::Refused(ErrorCode::CoordinatorLoadInProgress))]);
-    assert_eq!(bench.restarted().states, bench.machine.states, "what is refused leaves no trace");
-    let read = bench.read(3).expect("it is known");
-    assert_eq!((read.start_offset, bench.write(3, 7, 0, 6)), (0, Ok(())), "a start that moves on takes no memory");
+    assert_eq!(bench.restarted().states, bench.machine.states, "a rejected request changes nothing");
+    let read = bench.read(3).expect("the state is readable");
+    assert_eq!((read.start_offset, bench.write(3, 7, 0, 6)), (0, Ok(())), "advancing the start offset needs no memory");
 }
 
 #[test]
@@ -321,16 +321,16 @@ fn offsets_that_no_log_has_are_refused_and_read_over() {
     }
     assert_eq!(bench.write(1, 0, 5, i64::MAX - 1), Ok(()));
     assert_eq!(bench.write(1, 0, i64::MAX - 1, i64::MAX - 1), Ok(()));
-    let read = bench.read(1).expect("it is there");
+    let read = bench.read(1).expect("the state is readable");
     assert_eq!(read.batches.len(), 1);
-    // A log that an earlier version wrote may have them.
+    // A log written by an earlier version may contain invalid ranges.
     let beyond = read_share_group_state::StateBatch { last_offset: i64::MAX, ..read.batches[0].clone() };
     assert_eq!(crate::sharing::partition::SharePartition::load(1, 0, true, &[beyond]).next_fetch_offset(), 0);
     let batch = |last| Batch { first: 5, last, state: 2, deliveries: 1 };
     bench.log.push(update_record(&key(0), 0, 1, 0, &[batch(i64::MAX), batch(9)]));
     let restarted = bench.restarted();
     assert_eq!(
-        restarted.states.get(&key(0)).expect("it is there").batches.last().map(|last| last.last),
+        restarted.states.get(&key(0)).expect("the state survives the restart").batches.last().map(|last| last.last),
         Some(i64::MAX - 1)
     );
 }

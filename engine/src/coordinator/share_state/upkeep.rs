@@ -1,9 +1,11 @@
-//! What keeps the log of a share coordinator short.
+//! Keeps the share coordinator's log short.
 //!
-//! Of a state only the last snapshot and what follows it counts. So the log is given up before the first of the last
-//! snapshots, now and then; and a state that has not been written for long is snapshotted again, so that it holds
-//! nothing back. Invariant: no record is given up that a load needs, and a round of snapshots is begun only if at
-//! least as many records can go by it as it writes. Where the log is it does not know, only offsets.
+//! Replay needs only each state's latest snapshot and the records after it, so the log before the oldest such snapshot
+//! is deleted periodically. A cold state, whose snapshot is old, is snapshotted again so that it does not block this.
+//! This module only computes offsets; the driver deletes the records.
+//!
+//! Invariants: no record needed for replay is deleted, and cold snapshots are written only if they can free at least as
+//! many records as they add.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +17,23 @@ use crate::protocol::data::ShareSnapshotKey;
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, RecordData};
 
-/// Where the log's records are, and when they are looked at.
+/// The snapshot offsets and timers used to prune the share coordinator's log.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     /// The offset of each state's last snapshot.
     snapshots: BTreeMap<SharePartitionKey, i64>,
-    /// One past the last record.
+    /// The log end offset.
     end: i64,
-    /// Where the log has been made to begin.
+    /// The offset up to which the log has been pruned.
     start: i64,
-    /// When states that are cold are snapshotted, on the clock of deadlines.
+    /// Monotonic time at which cold states are next snapshotted.
     snapshot_at: Option<u64>,
-    /// When the log is given up to where it can be.
+    /// Monotonic time at which the log is next pruned.
     prune_at: Option<u64>,
 }
 
 impl Upkeep {
-    /// The first offset that a load needs.
+    /// Returns the first offset needed to reload all states.
     fn first_needed(&self) -> i64 {
         self.snapshots.values().copied().min().unwrap_or(self.end)
     }
@@ -45,7 +47,7 @@ impl Upkeep {
         self.snapshot_at.into_iter().chain(self.prune_at).min()
     }
 
-    /// A record stands at this offset.
+    /// Tracks a record that was appended or replayed at `offset`.
     pub(super) fn note(&mut self, offset: i64, key: &[u8], has_value: bool) {
         self.end = offset + 1;
         let Ok(Some(key)) = snapshot_key(key) else { return };
@@ -56,7 +58,7 @@ impl Upkeep {
     }
 }
 
-/// The share partition whose snapshot has that key; `None` if it is another record's.
+/// Decodes the share partition from a snapshot record's key. Returns `None` for other record types.
 fn snapshot_key(key: &[u8]) -> Result<Option<SharePartitionKey>, DecodeError> {
     match record_type(key)? {
         ShareSnapshotKey::RECORD_TYPE => Ok(Some(SharePartitionKey::from(decode_key::<ShareSnapshotKey<'_>>(key)?))),
@@ -65,7 +67,7 @@ fn snapshot_key(key: &[u8]) -> Result<Option<SharePartitionKey>, DecodeError> {
 }
 
 impl ShareCoordinator {
-    /// Does what is due.
+    /// Snapshots cold states and prunes the log when their timers have expired.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         if !context.has_room {
@@ -74,7 +76,7 @@ impl ShareCoordinator {
         let is_due = |at: Option<u64>| at.is_some_and(|at| at <= context.now_ms);
         if is_due(self.upkeep.snapshot_at) {
             let is_done = self.snapshot_cold(context, &mut step);
-            // The rest in steps of their own.
+            // The remaining cold states follow in later steps.
             let delay_ms = if is_done { self.config.cold_snapshot_ms } else { 1 };
             self.upkeep.snapshot_at = Some(context.now_ms.saturating_add(delay_ms));
         }
@@ -89,7 +91,7 @@ impl ShareCoordinator {
         step
     }
 
-    /// Snapshots states whose last snapshot is old, a bounded part of them; whether those were all.
+    /// Rewrites a limited number of old snapshots. Returns true if none remain to be rewritten.
     fn snapshot_cold(&mut self, context: &Context<'_>, step: &mut Step) -> bool {
         let records = self.upkeep.end - self.upkeep.first_needed();
         if records < 2 * self.states.len() as i64 {

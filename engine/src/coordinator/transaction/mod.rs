@@ -1,9 +1,12 @@
-//! The transaction coordinator: which producer a transactional id has, and how its transactions end.
+//! The transaction coordinator: maps transactional ids to producers and drives their transactions to completion. See
+//! [`state`] for the transitions.
 //!
-//! Invariant: markers go out only when the record of the decision is durable, and their completion is recorded
-//! only when all of them are; whatever is found prepared after a restart is sent again. So each transaction
-//! that has begun ends: by its producer, by the next producer of its id, or by its timeout. Epochs fence: once
-//! a decision is durable, no producer with an earlier epoch is listened to. ([`state`] has the transitions.)
+//! Invariants:
+//! - Markers are sent only after the commit or abort decision is durable, and completion is recorded only after all
+//!   markers are durable. After a restart, the markers of prepared transactions are sent again.
+//! - Every transaction is eventually ended: by its producer, by the next producer with the same transactional id, or by
+//!   its timeout.
+//! - Once a decision is durable, producers with an earlier epoch are fenced.
 
 pub mod state;
 #[cfg(test)]
@@ -21,27 +24,27 @@ use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, ErrorCode};
 use state::{LAST_EPOCH, NO_EPOCH, Partitions, RECORD_TYPE, State, Transaction, tombstone};
 
-/// How often ids are looked through for those that were silent too long.
+/// Interval between scans for expired transactional ids.
 const EXPIRY_INTERVAL_MS: u64 = 3_600_000;
 
-/// What the transaction coordinator is configured by, under Kafka's names.
+/// The settings of the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TransactionConfig {
-    /// `transaction.max.timeout.ms`.
+    /// The longest transaction timeout that a producer may request (`transaction.max.timeout.ms`).
     pub max_timeout_ms: i64,
-    /// `transactional.id.expiration.ms`.
+    /// How long an idle transactional id is kept (`transactional.id.expiration.ms`).
     pub id_expiration_ms: i64,
 }
 
 impl Default for TransactionConfig {
-    /// Kafka 4.1's.
+    /// Returns the defaults of Kafka 4.1.
     fn default() -> TransactionConfig {
         TransactionConfig { max_timeout_ms: 900_000, id_expiration_ms: 604_800_000 }
     }
 }
 
 impl TransactionConfig {
-    /// From the values of the configs.
+    /// Builds the settings from `number`, which looks up a broker config by its Kafka name.
     pub(crate) fn new(number: impl Fn(&str) -> i64) -> TransactionConfig {
         TransactionConfig {
             max_timeout_ms: number("transaction.max.timeout.ms"),
@@ -50,64 +53,65 @@ impl TransactionConfig {
     }
 }
 
-/// What the transaction coordinator is asked.
+/// A request to the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransactionRequest {
-    /// A producer wants its id and epoch; answered by [`TransactionReply::Producer`].
+    /// Assigns a producer id and epoch. The reply is [`TransactionReply::Producer`].
     InitProducerId {
-        /// The id; not empty.
+        /// The transactional id. Never empty.
         transactional_id: String,
-        /// How long its transactions may take.
+        /// The requested transaction timeout.
         timeout_ms: i32,
-        /// The id and epoch that the client believes to have, if it recovers from an error.
+        /// The client's current producer id and epoch, sent when it recovers from an error.
         expected: Option<Producer>,
-        /// A producer id that was never used, should one be needed.
+        /// An unused producer id, in case a new one must be assigned.
         spare_id: i64,
     },
-    /// Partitions join the transaction, or are looked for in it; answered by [`TransactionReply::Partitions`].
+    /// Adds partitions to the transaction, or verifies that they are in it. The reply is
+    /// [`TransactionReply::Partitions`].
     AddPartitions {
-        /// The id; not empty.
+        /// The transactional id. Never empty.
         transactional_id: String,
-        /// Who asks.
+        /// The producer id and epoch from the request.
         producer: Producer,
-        /// The partitions, of topics that exist.
+        /// The partitions to add. The caller has checked that their topics exist.
         partitions: Partitions,
-        /// Whether the client gets a new epoch for each transaction.
+        /// Whether the client gets a new epoch for each transaction (KIP-890).
         bumps_epoch: bool,
-        /// Whether nothing is added: partitions that are not there are TRANSACTION_ABORTABLE.
+        /// If true, nothing is added, and partitions outside the transaction fail with TRANSACTION_ABORTABLE.
         verify_only: bool,
     },
-    /// The transaction ends; answered by [`TransactionReply::Producer`].
+    /// Commits or aborts the transaction (EndTxn). The reply is [`TransactionReply::Producer`].
     End {
-        /// The id; not empty.
+        /// The transactional id. Never empty.
         transactional_id: String,
-        /// Who asks.
+        /// The producer id and epoch from the request.
         producer: Producer,
-        /// Whether it is committed.
+        /// True to commit, false to abort.
         committed: bool,
         /// Whether the client gets a new epoch (EndTxn from version 5 on).
         bumps_epoch: bool,
-        /// A producer id that was never used; only needed if the producer's epochs are used up.
+        /// An unused producer id, needed only if the producer's epoch is exhausted.
         spare_id: i64,
     },
-    /// What is known of an id; answered by [`TransactionReply::Described`].
+    /// Describes one transactional id. The reply is [`TransactionReply::Described`].
     Describe {
-        /// The id.
+        /// The transactional id to describe.
         transactional_id: String,
     },
-    /// All ids that pass the filters; answered by [`TransactionReply::Listed`].
+    /// Lists the transactional ids that match all filters. The reply is [`TransactionReply::Listed`].
     List {
-        /// Only in these states; all if empty.
+        /// The states to include. Empty matches all.
         states: Arc<BTreeSet<State>>,
-        /// Only of these producers; all if empty.
+        /// The producer ids to include. Empty matches all.
         producer_ids: Arc<BTreeSet<i64>>,
-        /// Only with transactions older than this; all if negative.
+        /// Includes only transactions that started more than this long ago. A negative value matches all.
         older_than_ms: i64,
     },
 }
 
 impl TransactionRequest {
-    /// The one id that it is about.
+    /// Returns the request's transactional id, or `None` for `List`.
     fn id(&self) -> Option<&str> {
         match self {
             TransactionRequest::InitProducerId { transactional_id, .. }
@@ -118,7 +122,7 @@ impl TransactionRequest {
         }
     }
 
-    /// Whether it records nothing, so that it does not wait until something can be recorded.
+    /// Returns true if the request writes no records, and so need not wait until the log accepts appends.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
             TransactionRequest::AddPartitions { verify_only, .. } => *verify_only,
@@ -128,44 +132,45 @@ impl TransactionRequest {
     }
 }
 
-/// The transaction coordinator's answers.
+/// A successful reply from the transaction coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransactionReply {
-    /// The producer's id and epoch from now on.
+    /// The producer id and epoch that the client must use from now on.
     Producer(Producer),
-    /// An error, or NONE, for each partition that was named.
+    /// The topic, index and error code of each requested partition.
     Partitions(Vec<(String, i32, ErrorCode)>),
-    /// The state of the id.
+    /// The state of the transactional id.
     Described(Box<Transaction>),
-    /// Ids with their producers and states.
+    /// The matching transactional ids, with their producers and states.
     Listed(Vec<(String, Producer, State)>),
 }
 
-/// The transaction coordinator over one partition of `__transaction_state`.
+/// The transaction coordinator for one `__transaction_state` partition.
 pub(crate) struct TransactionCoordinator {
     config: TransactionConfig,
     ids: BTreeMap<String, Transaction>,
-    /// About what they take in memory, in bytes.
+    /// Estimated memory use of `ids`, in bytes.
     bytes: usize,
-    /// Ongoing transactions by deadline, in ms since 1970.
+    /// Ongoing transactions by their deadline, in milliseconds since the Unix epoch.
     deadlines: BTreeSet<(i64, String)>,
-    /// Ids that were found prepared after a load and whose markers go out again.
+    /// Transactional ids found in a prepared state after replay, whose markers must be sent again.
     resumed: Vec<String>,
-    /// Producer ids whose last record stands before a damaged part of the log: they may have had later epochs.
+    /// Producer ids whose last record precedes a corrupt part of the log. The lost records may have given them higher
+    /// epochs.
     doubted: BTreeSet<i64>,
-    /// The wall clock minus the monotonic one, as last seen, in ms.
+    /// The last observed difference between the wall clock and the monotonic clock, in milliseconds.
     wall_ahead_ms: i64,
-    /// When ids are looked through next, on the monotonic clock.
+    /// Monotonic time of the next scan for expired transactional ids.
     next_expiry_ms: u64,
     passes: Passes,
-    /// The last id that the pass under way has written.
+    /// The last transactional id written by the snapshot in progress.
     written: Option<String>,
 }
 
 type Answer = Result<TransactionReply, ErrorCode>;
 
 impl TransactionCoordinator {
-    /// One that knows no ids, and writes its state anew when its log has grown by `snapshot_after_bytes`.
+    /// Creates an empty coordinator that writes a snapshot after its log has grown by `snapshot_after_bytes`.
     pub(crate) fn new(config: TransactionConfig, snapshot_after_bytes: u64) -> TransactionCoordinator {
         TransactionCoordinator {
             config,
@@ -181,10 +186,10 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Takes a record of the log.
+    /// Applies one record of the log.
     ///
     /// # Errors
-    /// If it is none of this coordinator's.
+    /// Fails if the record is malformed or of an unknown type.
     pub(crate) fn replay(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) -> Result<(), DecodeError> {
         self.passes.note(offset, Record::size_of(key, value));
         let found = record_type(key)?;
@@ -202,13 +207,14 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Records of the log are lost. An epoch that was given there must not be given again: partitions would take the new
-    /// producer's first batches for repetitions. So the next producer of each id that is known so far gets a new producer id.
+    /// Handles a gap in the replayed log. An epoch assigned in the lost records must not be assigned again, because
+    /// partitions would treat the new producer's first batches as duplicates. Each transactional id seen so far
+    /// therefore gets a new producer id on its next InitProducerId.
     pub(crate) fn replay_loss(&mut self) {
         self.doubted.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
 
-    /// The log has been replayed: what is prepared goes on with its markers at the next tick.
+    /// Finishes log replay. The next tick resends the markers of prepared transactions.
     pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
         self.see_clock(context);
         self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
@@ -220,7 +226,7 @@ impl TransactionCoordinator {
         self.wall_ahead_ms = context.wall_clock_ms - context.now_ms as i64;
     }
 
-    /// Takes a request.
+    /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
         if request.id().is_some_and(|id| !self.ids.contains_key(id)) {
             context.leave_memory_to_known();
@@ -238,8 +244,8 @@ impl TransactionCoordinator {
             () if self.bytes > bytes_before.saturating_add(context.memory_left) => ErrorCode::CoordinatorLoadInProgress,
             () => return step,
         };
-        // It cannot be recorded or kept: all is as it was.
-        let id = id.expect("what is recorded is of one id");
+        // The change does not fit on disk or in memory, so roll it back.
+        let id = id.expect("a request that changes state has a transactional id");
         self.forget(&id);
         if let Some(before) = before {
             self.insert(&id, before);
@@ -247,7 +253,7 @@ impl TransactionCoordinator {
         Step::refused(ticket, refusal)
     }
 
-    /// About what it keeps in memory, in bytes.
+    /// Returns the estimated size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
@@ -273,8 +279,9 @@ impl TransactionCoordinator {
                     true => self.end_and_bump(&transactional_id, &end, now_ms, &mut step),
                     false => self.end(&transactional_id, &end, now_ms, &mut step),
                 };
-                // That ends a producer for good, and a coordinator that is deposed says it of a transaction that its successor has
-                // begun. So the answer waits for a record, which only a leader can commit.
+                // INVALID_TXN_STATE is fatal to the producer, and a deposed coordinator would return it for a
+                // transaction started on its successor. Make the reply wait for a record, which only the current leader
+                // can commit.
                 let mut needs_record = answer == Err(ErrorCode::InvalidTxnState);
                 if planted!(DeposedCoordinatorRefuses) {
                     needs_record = false;
@@ -319,7 +326,7 @@ impl TransactionCoordinator {
             return Err(ErrorCode::ProducerFenced);
         }
         if transaction.state == State::Ongoing {
-            // The client asks again, and gets an epoch above the one that fences.
+            // The client retries, and then gets an epoch above the fencing epoch.
             self.abort_and_fence(id, now_ms, step);
             return Err(ErrorCode::ConcurrentTransactions);
         }
@@ -338,7 +345,8 @@ impl TransactionCoordinator {
         now_ms: i64,
         step: &mut Step,
     ) -> Answer {
-        // First of all: who asks may have the epoch, or the id, that comes with the end that is under way.
+        // Check this first: the client may already use the epoch or producer id that results from the EndTxn in
+        // progress.
         if self.ids.get(id).is_some_and(|transaction| transaction.state.is_prepared()) {
             return Err(ErrorCode::ConcurrentTransactions);
         }
@@ -365,13 +373,14 @@ impl TransactionCoordinator {
         Ok(TransactionReply::Partitions(results))
     }
 
-    /// The id's transaction, if this is its producer and nothing is being ended.
+    /// Returns the transaction of `id`, provided that `producer` is its current producer and no commit or abort is in
+    /// progress.
     fn find_current(&self, id: &str, producer: Producer) -> Result<&Transaction, ErrorCode> {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != producer.id {
             return Err(ErrorCode::InvalidProducerIdMapping);
         }
-        // The very last epoch is nobody's: it comes from fencing.
+        // Epoch `i16::MAX` is used only for fencing and never given to a client.
         if transaction.producer.epoch != producer.epoch || producer.epoch == i16::MAX {
             return Err(ErrorCode::ProducerFenced);
         }
@@ -381,7 +390,7 @@ impl TransactionCoordinator {
         Ok(transaction)
     }
 
-    /// EndTxn before version 5: the epoch stays, and a repeated request is known by the state alone.
+    /// Handles EndTxn before version 5. The epoch does not change, so a retry is recognized by the state only.
     fn end(&mut self, id: &str, end: &End, now_ms: i64, step: &mut Step) -> Answer {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != end.producer.id {
@@ -399,7 +408,7 @@ impl TransactionCoordinator {
         }
     }
 
-    /// EndTxn from version 5 on: the epoch grows at each end, so that the epoch tells a repeated request.
+    /// Handles EndTxn version 5 and later. Every EndTxn bumps the epoch, so a retry is recognized by its epoch.
     fn end_and_bump(&mut self, id: &str, end: &End, now_ms: i64, step: &mut Step) -> Answer {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         let current = transaction.producer;
@@ -407,13 +416,15 @@ impl TransactionCoordinator {
             && end.producer.epoch == LAST_EPOCH
             && current.epoch == 0
             && transaction.state.is_idle();
-        // An epoch at the very end comes only from fencing once the transaction is over.
+        // A completed transaction has epoch `i16::MAX` only if its producer was fenced.
         let repeats_bump = current.epoch == end.producer.epoch.saturating_add(1)
             && current.id == end.producer.id
             && current.epoch != i16::MAX;
-        // An older client's end gives no epoch: what is one higher then is that of whoever took the place of this one.
+        // An older client's EndTxn does not bump the epoch. In that case the higher epoch belongs to a producer that
+        // replaced this one.
         let repeats = transaction.bumps_epoch && (repeats_bump || repeats_over_rotation);
-        // First of all: who asks may have the epoch, or the id, that comes with the end that is under way.
+        // Check this first: the client may already use the epoch or producer id that results from the EndTxn in
+        // progress.
         if transaction.state.is_prepared() {
             return Err(ErrorCode::ConcurrentTransactions);
         }
@@ -427,7 +438,7 @@ impl TransactionCoordinator {
                 let same = (transaction.state == State::CompleteCommit) == end.committed;
                 if same { Ok(TransactionReply::Producer(current)) } else { Err(ErrorCode::InvalidTxnState) }
             }
-            // An abort of nothing still gives an epoch, which what the client may have sent is fenced by.
+            // An abort without an open transaction still bumps the epoch, which fences any batches still in flight.
             State::Empty | State::CompleteCommit | State::CompleteAbort if is_current && !end.committed => {
                 Ok(TransactionReply::Producer(self.prepare(id, end, true, now_ms, step)))
             }
@@ -438,9 +449,9 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Records the decision of a client and gives what its producer is from now on.
+    /// Records the client's commit or abort decision. Returns the producer id and epoch for its next transaction.
     fn prepare(&mut self, id: &str, end: &End, bumps_epoch: bool, now_ms: i64, step: &mut Step) -> Producer {
-        let mut transaction = self.ids.get(id).expect("the caller has found it").clone();
+        let mut transaction = self.ids.get(id).expect("the caller checked that the transactional id exists").clone();
         transaction.prepare(end.committed, bumps_epoch, end.spare_id, now_ms);
         let next = match transaction.next_id {
             -1 => transaction.producer,
@@ -451,12 +462,12 @@ impl TransactionCoordinator {
     }
 
     fn abort_and_fence(&mut self, id: &str, now_ms: i64, step: &mut Step) {
-        let mut transaction = self.ids.get(id).expect("the caller has found it").clone();
+        let mut transaction = self.ids.get(id).expect("the caller checked that the transactional id exists").clone();
         transaction.fence(now_ms);
         self.put_prepared(id, transaction, now_ms, step);
     }
 
-    /// Records a decision; its markers follow, or if there are none it is complete.
+    /// Records a prepared transaction and requests its markers. A transaction without partitions completes immediately.
     fn put_prepared(&mut self, id: &str, mut transaction: Transaction, now_ms: i64, step: &mut Step) {
         if transaction.partitions.is_empty() {
             step.records.push(transaction.record(id));
@@ -467,13 +478,13 @@ impl TransactionCoordinator {
         self.put(id, transaction, step);
     }
 
-    /// Whether just these are still to be written.
+    /// Returns true if exactly these markers still have to be written.
     pub(crate) fn wants(&self, wanted: &Markers) -> bool {
         let id = &wanted.transactional_id;
         self.ids.get(id).is_some_and(|found| found.state.is_prepared() && markers(id, found) == *wanted)
     }
 
-    /// All markers of the transaction are durable.
+    /// Completes the transaction once all its markers are durable. Stale markers are ignored.
     pub(crate) fn markers_written(&mut self, context: &mut Context<'_>, written: &Markers) -> Step {
         self.see_clock(context);
         let mut step = Step::default();
@@ -522,7 +533,8 @@ impl TransactionCoordinator {
         TransactionReply::Listed(listed.collect())
     }
 
-    /// Aborts what took too long, sends again what was found prepared, forgets ids that were silent too long.
+    /// Resends markers after replay, aborts timed-out transactions, expires idle transactional ids and continues the
+    /// snapshot.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         self.see_clock(context);
         let mut step = Step::default();
@@ -558,14 +570,15 @@ impl TransactionCoordinator {
         step
     }
 
-    /// A step's records stand in the log, the first at this offset.
+    /// Reports that a step's records were appended, starting at `first_offset`.
     pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.passes.note(offset, record.size_bytes());
         }
     }
 
-    /// Writes another piece of the state; begins with it if it is time.
+    /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
+    /// enough.
     fn write_anew(&mut self, now_ms: u64, step: &mut Step) {
         if !self.passes.is_running() {
             let state_bytes = self.ids.iter().map(|(id, transaction)| transaction.size_bytes(id)).sum();
@@ -601,7 +614,7 @@ impl TransactionCoordinator {
         }
     }
 
-    /// When [`TransactionCoordinator::tick`] is due, on the monotonic clock.
+    /// Returns the monotonic time at which [`TransactionCoordinator::tick`] should next be called.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         if !self.resumed.is_empty() {
             return Some(0);
@@ -619,7 +632,7 @@ fn memory_of(id: &str, transaction: &Transaction) -> usize {
     TRANSACTIONAL_ID_BYTES + 2 * transaction.size_bytes(id) as usize
 }
 
-/// A client's wish to add partitions.
+/// The parameters for adding partitions to a transaction.
 struct Added {
     partitions: Partitions,
     bumps_epoch: bool,
@@ -627,21 +640,21 @@ struct Added {
     largest_record: usize,
 }
 
-/// A client's wish to end its transaction.
+/// The parameters for committing or aborting a transaction.
 struct End {
     producer: Producer,
     committed: bool,
     spare_id: i64,
 }
 
-/// Whether a producer that believes in this id and epoch may get a new one (Kafka's `isValidProducerId`).
+/// Returns true if a client that presents `expected` may be given a new epoch (Kafka's `isValidProducerId`).
 fn may_init(transaction: &Transaction, expected: Producer) -> bool {
     transaction.producer.epoch == NO_EPOCH
         || expected.id == transaction.producer.id
         || (expected.id == transaction.previous_id && expected.epoch >= LAST_EPOCH)
 }
 
-/// The producer that InitProducerId gives, and the epoch before it.
+/// Returns the producer id and epoch that InitProducerId assigns, and the new value of `last_epoch`.
 fn next_producer(
     transaction: &Transaction,
     expected: Option<Producer>,
@@ -657,12 +670,12 @@ fn next_producer(
     if matches || current.epoch == NO_EPOCH {
         return Ok((Producer { id: current.id, epoch: current.epoch + 1 }, last_epoch));
     }
-    // The client repeats a request whose answer it has not seen: nobody was given an epoch since.
+    // This is a retry after a lost response if no other epoch has been assigned since.
     let repeats = expected.is_some_and(|expected| expected.epoch == transaction.last_epoch);
     if repeats { Ok((current, transaction.last_epoch)) } else { Err(ErrorCode::ProducerFenced) }
 }
 
-/// The markers that end a prepared transaction.
+/// Returns the markers that complete a prepared transaction.
 fn markers(id: &str, transaction: &Transaction) -> Markers {
     Markers {
         transactional_id: id.to_owned(),

@@ -1,14 +1,15 @@
-//! One transactional id: its producer, the transaction that it has, and the record that keeps both.
+//! The state of one transactional id (its producer and current transaction) and its log record.
 //!
 //! ```text
 //! Empty, CompleteCommit, CompleteAbort --partitions added--> Ongoing
-//! Ongoing --EndTxn--> PrepareCommit | PrepareAbort      --markers written--> CompleteCommit | CompleteAbort
-//! Ongoing --time is over, or another producer--> PrepareAbort, with epochs that fence the old producer
-//! Empty, CompleteCommit, CompleteAbort --EndTxn(abort), version 2--> PrepareAbort --> CompleteAbort
+//! Ongoing --EndTxn--> PrepareCommit | PrepareAbort --markers written--> CompleteCommit | CompleteAbort
+//! Ongoing --timeout, or a new producer--> PrepareAbort, with an epoch that fences the old producer
+//! Empty, CompleteCommit, CompleteAbort --EndTxn(abort), transaction version 2--> PrepareAbort --> CompleteAbort
 //! Empty, CompleteCommit, CompleteAbort --InitProducerId--> Empty
 //! ```
-//! Kafka's PrepareEpochFence is a state of memory alone and not needed here: fencing and preparing to abort is
-//! one record. Invariant: only Prepare states have markers to write, and they always get to Complete.
+//!
+//! Kafka's in-memory PrepareEpochFence state is not needed, because one record both fences the producer and prepares
+//! the abort. Invariant: only the Prepare states have markers to write, and they always reach a Complete state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,38 +21,38 @@ use crate::protocol::{DecodeError, RecordData, Str};
 
 /// The epoch of a producer that has never been given one.
 pub(crate) const NO_EPOCH: i16 = -1;
-/// The greatest epoch that a client is given; one more is for the marker that ends its last transaction.
+/// The highest epoch given to a client. `i16::MAX` is reserved for the marker that ends its last transaction.
 pub const LAST_EPOCH: i16 = i16::MAX - 1;
 
-/// The version of the value with tagged fields, since transaction.version 1.
+/// The `TransactionLogValue` version to write: the one with tagged fields, used since `transaction.version` 1.
 const VALUE_VERSION: i16 = 1;
-/// transaction.version under which each transaction has an epoch of its own (KIP-890).
+/// The `transaction.version` from which every transaction gets its own epoch (KIP-890).
 const BUMPS_EPOCH: i16 = 2;
 
-/// Where a transaction stands; the numbers are those of the record.
+/// The state of a transaction. The discriminants are the codes stored in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(i8)]
 pub enum State {
-    /// None since the producer was given its epoch.
+    /// No transaction has started since InitProducerId.
     Empty = 0,
-    /// It has partitions.
+    /// The transaction is open and has partitions.
     Ongoing = 1,
-    /// It is committed; markers are being written.
+    /// The commit is decided, and its markers are being written.
     PrepareCommit = 2,
-    /// It is aborted; markers are being written.
+    /// The abort is decided, and its markers are being written.
     PrepareAbort = 3,
     /// All markers of the commit are durable.
     CompleteCommit = 4,
     /// All markers of the abort are durable.
     CompleteAbort = 5,
-    /// The id is being removed. Only in records of other brokers.
+    /// Kafka's state for a transactional id that is being removed. Corelog never writes it.
     Dead = 6,
-    /// The producer is being fenced. Only in records of other brokers.
+    /// Kafka's state for a producer that is being fenced. Corelog never writes it.
     PrepareEpochFence = 7,
 }
 
 impl State {
-    /// All of them.
+    /// All transaction states.
     pub(crate) const ALL: [State; 8] = [
         State::Empty,
         State::Ongoing,
@@ -63,7 +64,7 @@ impl State {
         State::PrepareEpochFence,
     ];
 
-    /// As Kafka writes it.
+    /// Returns Kafka's name for the state.
     pub fn name(self) -> &'static str {
         match self {
             State::Empty => "Empty",
@@ -77,52 +78,52 @@ impl State {
         }
     }
 
-    /// The state of that name.
+    /// Parses Kafka's name for a state.
     pub fn from_name(name: &str) -> Option<State> {
         State::ALL.into_iter().find(|state| state.name() == name)
     }
 
-    /// Whether markers are being written.
+    /// Returns true if the outcome is decided and its markers are being written.
     pub(crate) fn is_prepared(self) -> bool {
         matches!(self, State::PrepareCommit | State::PrepareAbort)
     }
 
-    /// Whether there is no transaction.
+    /// Returns true if no transaction is open or completing.
     pub(crate) fn is_idle(self) -> bool {
         matches!(self, State::Empty | State::CompleteCommit | State::CompleteAbort)
     }
 }
 
-/// Partitions by topic.
+/// Partition indexes by topic name.
 pub type Partitions = BTreeMap<String, BTreeSet<i32>>;
 
-/// A transactional id.
+/// The state of one transactional id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
-    /// Its producer.
+    /// The current producer id and epoch.
     pub producer: Producer,
-    /// The epoch that the producer had before the last bump, −1 if that producer is fenced. Not on disk.
+    /// The epoch before the last bump, used to recognize retries; −1 if that epoch is fenced. Not persisted.
     pub last_epoch: i16,
     /// The producer id before the last rotation, −1 for none.
     pub previous_id: i64,
-    /// The producer id that comes when the present end is complete, −1 for the same.
+    /// The producer id to switch to when the current commit or abort completes, or −1 to keep the id.
     pub next_id: i64,
     /// How long a transaction may take, in milliseconds.
     pub timeout_ms: i32,
-    /// Where it stands.
+    /// The state of the current or last transaction.
     pub state: State,
-    /// Where its records and offsets are.
+    /// The partitions in the transaction, including those that hold its offset commits.
     pub partitions: Partitions,
-    /// When it began, in ms since 1970; −1 for none.
+    /// The transaction's start time in milliseconds since the Unix epoch, or −1 if none has started.
     pub started_ms: i64,
-    /// When the state changed last, in ms since 1970.
+    /// The time of the last state change, in milliseconds since the Unix epoch.
     pub updated_ms: i64,
     /// Whether the client gets a new epoch for each transaction (transactions version 2).
     pub bumps_epoch: bool,
 }
 
 impl Transaction {
-    /// A new id, whose producer has no epoch yet.
+    /// Creates the state of a new transactional id, whose producer has no epoch yet.
     pub(crate) fn new(producer_id: i64, timeout_ms: i32, now_ms: i64) -> Transaction {
         Transaction {
             producer: Producer { id: producer_id, epoch: NO_EPOCH },
@@ -138,19 +139,19 @@ impl Transaction {
         }
     }
 
-    /// Whether the producer has had its last epoch, so that the next one needs another id.
+    /// Returns true if the epoch is exhausted, so that the next bump needs a new producer id.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.producer.epoch >= LAST_EPOCH
     }
 
-    /// When an ongoing transaction is aborted, in ms since 1970.
+    /// Returns when an ongoing transaction times out, in milliseconds since the Unix epoch.
     pub(crate) fn deadline(&self) -> Option<i64> {
         (self.state == State::Ongoing).then(|| self.started_ms.saturating_add(i64::from(self.timeout_ms)))
     }
 
-    /// No transaction, and the producer has this epoch.
+    /// Installs the producer id and epoch assigned by InitProducerId, and resets the state to `Empty`.
     pub(crate) fn begin_epoch(&mut self, producer: Producer, last_epoch: i16, timeout_ms: i32, now_ms: i64) {
-        assert!(self.state.is_idle(), "a producer begins when no transaction is open");
+        assert!(self.state.is_idle(), "a new epoch starts only while no transaction is open");
         if producer.id != self.producer.id {
             self.previous_id = self.producer.id;
         }
@@ -163,9 +164,9 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Adds partitions; the first ones begin the transaction.
+    /// Adds partitions, starting a transaction if none is open.
     pub(crate) fn add(&mut self, partitions: &Partitions, bumps_epoch: bool, now_ms: i64) {
-        assert!(!self.state.is_prepared(), "a transaction that ends takes no partitions");
+        assert!(!self.state.is_prepared(), "partitions cannot be added to a prepared transaction");
         if self.state != State::Ongoing {
             self.state = State::Ongoing;
             self.started_ms = now_ms;
@@ -178,17 +179,18 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Whether all of these are in the transaction.
+    /// Returns true if all `partitions` are in the transaction.
     pub(crate) fn holds(&self, partitions: &Partitions) -> bool {
         partitions.iter().all(|(topic, indexes)| {
             self.partitions.get(topic).is_some_and(|held| indexes.iter().all(|index| held.contains(index)))
         })
     }
 
-    /// The client ends the transaction. `spare_id` becomes the producer's id if its epochs are used up.
+    /// Moves to `PrepareCommit` or `PrepareAbort` for an EndTxn. `spare_id` becomes the next producer id if the epoch
+    /// is exhausted.
     pub(crate) fn prepare(&mut self, commit: bool, bumps_epoch: bool, spare_id: i64, now_ms: i64) {
-        assert!(!self.state.is_prepared(), "a transaction ends once");
-        assert!(!commit || self.state == State::Ongoing, "only what was begun is committed");
+        assert!(!self.state.is_prepared(), "a transaction is prepared only once");
+        assert!(!commit || self.state == State::Ongoing, "only an ongoing transaction can be committed");
         if self.state.is_idle() {
             self.started_ms = now_ms;
         }
@@ -202,21 +204,23 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// The transaction is aborted without its producer. What that one does next, its own abort of version 2 or an
-    /// InitProducerId, is taken for one that it repeats, and gives it this epoch: as with Kafka, a producer that was too slow
-    /// goes on. A producer whose place another one takes does not, for that one's epoch is another one higher.
+    /// Aborts the transaction on the coordinator's initiative and bumps the epoch.
+    ///
+    /// The producer's next abort (transaction version 2) or InitProducerId is treated as a retry and returns the bumped
+    /// epoch. As in Kafka, a producer that merely timed out can therefore continue. A replaced producer cannot, because
+    /// its successor bumps the epoch again.
     pub(crate) fn fence(&mut self, now_ms: i64) {
-        assert_eq!(self.state, State::Ongoing, "only an open transaction is fenced");
-        // What comes after its last epoch is for the marker alone.
+        assert_eq!(self.state, State::Ongoing, "only an ongoing transaction can be fenced");
+        // The epoch after `LAST_EPOCH` is only for the marker, and a retry must not obtain it.
         self.last_epoch = if self.is_exhausted() { NO_EPOCH } else { self.producer.epoch };
         self.producer.epoch = self.producer.epoch.saturating_add(1);
         self.state = State::PrepareAbort;
         self.updated_ms = now_ms;
     }
 
-    /// Its markers are durable.
+    /// Moves to the matching Complete state after the markers are durable.
     pub(crate) fn complete(&mut self, now_ms: i64) {
-        assert!(self.state.is_prepared(), "markers are written for a decision");
+        assert!(self.state.is_prepared(), "only a prepared transaction can complete");
         self.state = if self.state == State::PrepareCommit { State::CompleteCommit } else { State::CompleteAbort };
         if self.next_id >= 0 {
             self.previous_id = self.producer.id;
@@ -227,13 +231,13 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// About what its record takes, in bytes.
+    /// Returns the estimated size of the state's log record, in bytes.
     pub(crate) fn size_bytes(&self, transactional_id: &str) -> u64 {
         let partitions = self.partitions.iter().map(|(topic, indexes)| topic.len() + 4 * indexes.len() + 8);
         (transactional_id.len() + partitions.sum::<usize>() + 96) as u64
     }
 
-    /// The record of the state.
+    /// Encodes the state as a log record.
     pub(crate) fn record(&self, transactional_id: &str) -> Record {
         let partitions = self.partitions.iter().map(|(topic, indexes)| PartitionsSchema {
             topic: Str::Borrowed(topic),
@@ -252,14 +256,14 @@ impl Transaction {
             client_transaction_version: if self.bumps_epoch { BUMPS_EPOCH } else { 0 },
             ..Default::default()
         };
-        let value = encode_value(&value, VALUE_VERSION).expect("its strings came in a request");
+        let value = encode_value(&value, VALUE_VERSION).expect("topic names came from a request, so they fit in a record");
         Record { key: key(transactional_id), value: Some(value) }
     }
 
-    /// The state that a record's value keeps.
+    /// Decodes the state from a record value.
     ///
     /// # Errors
-    /// If it cannot be read, or its state is none that stays.
+    /// Fails if the value is malformed, or if its state is unknown, `Dead` or `PrepareEpochFence`.
     pub(crate) fn decode(value: &[u8]) -> Result<Transaction, DecodeError> {
         let value: TransactionLogValue<'_> = decode_value(value)?;
         let found = State::ALL.into_iter().find(|state| *state as i8 == value.transaction_status);
@@ -285,16 +289,16 @@ impl Transaction {
     }
 }
 
-/// The key of a transactional id.
+/// Encodes the record key of a transactional id.
 pub(crate) fn key(transactional_id: &str) -> bytes::Bytes {
     encode_key(&TransactionLogKey { transactional_id: Str::Borrowed(transactional_id) })
-        .expect("its string came in a request")
+        .expect("the transactional id came from a request, so it fits in a record key")
 }
 
-/// The record that forgets a transactional id.
+/// Returns the tombstone that deletes a transactional id.
 pub(crate) fn tombstone(transactional_id: &str) -> Record {
     Record { key: key(transactional_id), value: None }
 }
 
-/// The type that the keys begin with.
+/// The record type prefix of transaction log keys.
 pub(crate) const RECORD_TYPE: i16 = <TransactionLogKey<'_> as RecordData<'_>>::RECORD_TYPE;

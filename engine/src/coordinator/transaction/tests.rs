@@ -2,17 +2,17 @@ use super::*;
 use crate::coordinator::{Record, Topics};
 
 const ID: &str = "app-1";
-/// Seldom reached but by the test that wants it.
+/// Large enough that tests do not normally trigger a snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
 
-/// A machine, its log, and a clock.
+/// A transaction coordinator with an in-memory log and a manual clock.
 struct World {
     machine: TransactionCoordinator,
     log: Vec<Record>,
     markers: Vec<Markers>,
     now_ms: u64,
     next_id: i64,
-    /// Where the log begins.
+    /// The log start offset.
     start: i64,
     has_room: bool,
     memory_left: usize,
@@ -65,17 +65,17 @@ impl World {
 
     fn ask(&mut self, request: TransactionRequest) -> Result<TransactionReply, ErrorCode> {
         let step = self.with(|machine, context| machine.handle(context, 1, request));
-        match self.take(step).expect("every request is answered at once") {
+        match self.take(step).expect("every request gets an immediate reply") {
             Reply::Transaction(reply) => Ok(reply),
             Reply::Refused(error) => Err(error),
-            other => panic!("not of this machine: {other:?}"),
+            other => panic!("expected a transaction reply: {other:?}"),
         }
     }
 
     fn producer(&mut self, request: TransactionRequest) -> Result<(i64, i16), ErrorCode> {
         self.ask(request).map(|reply| match reply {
             TransactionReply::Producer(producer) => (producer.id, producer.epoch),
-            other => panic!("not a producer: {other:?}"),
+            other => panic!("expected a Producer reply: {other:?}"),
         })
     }
 
@@ -106,7 +106,7 @@ impl World {
         match self.ask(request)? {
             TransactionReply::Partitions(results) if results[0].2 == ErrorCode::None => Ok(()),
             TransactionReply::Partitions(results) => Err(results[0].2),
-            other => panic!("not partitions: {other:?}"),
+            other => panic!("expected a Partitions reply: {other:?}"),
         }
     }
 
@@ -122,9 +122,9 @@ impl World {
         })
     }
 
-    /// The markers are durable.
+    /// Reports the pending markers as durable and returns them.
     fn complete(&mut self) -> Markers {
-        assert_eq!(self.markers.len(), 1, "one decision is under way");
+        assert_eq!(self.markers.len(), 1, "exactly one set of markers is pending");
         let markers = self.markers.remove(0);
         let step = self.with(|machine, context| machine.markers_written(context, &markers));
         assert!(self.take(step).is_none());
@@ -139,7 +139,7 @@ impl World {
     fn restart(&mut self) {
         self.machine = TransactionCoordinator::new(TransactionConfig::default(), SNAPSHOT_AFTER_BYTES);
         for (offset, record) in (self.start..).zip(&self.log[self.start as usize..]) {
-            self.machine.replay(offset, &record.key, record.value.as_deref()).expect("its own records");
+            self.machine.replay(offset, &record.key, record.value.as_deref()).expect("the coordinator's records decode");
         }
         self.markers.clear();
         self.with(|machine, context| machine.loaded(context));
@@ -150,41 +150,41 @@ impl World {
     }
 
     fn set_epoch(&mut self, epoch: i16) {
-        self.machine.ids.get_mut(ID).expect("it was made").producer.epoch = epoch;
+        self.machine.ids.get_mut(ID).expect("the transactional id exists").producer.epoch = epoch;
     }
 }
 
 impl World {
-    /// A world where a producer has a transaction open in its last epoch.
+    /// Returns a coordinator whose producer has an open transaction at `LAST_EPOCH`, and that producer.
     fn at_last_epoch() -> (World, (i64, i16)) {
         let mut world = World::new();
-        let (id, _) = world.init(None).expect("a new id");
+        let (id, _) = world.init(None).expect("the first InitProducerId succeeds");
         world.set_epoch(LAST_EPOCH);
-        world.add((id, LAST_EPOCH), true, false, 0).expect("it is current");
+        world.add((id, LAST_EPOCH), true, false, 0).expect("the current producer is accepted");
         (world, (id, LAST_EPOCH))
     }
 
-    /// The open transaction takes too long, and is aborted.
+    /// Lets the open transaction time out and completes the abort.
     fn time_out(&mut self) {
-        self.now_ms = self.machine.next_deadline().expect("it has a timeout");
+        self.now_ms = self.machine.next_deadline().expect("the open transaction has a deadline");
         self.tick();
         self.complete();
     }
 
-    /// Carries out a line of a script: gives the answer, then each record and each decision to write markers.
+    /// Runs one line of the golden script. Returns lines for the response, the new records and the requested markers.
     fn script(&mut self, line: &str) -> Vec<String> {
         let (records, markers) = (self.log.len(), self.markers.len());
         let words: Vec<&str> = line.split(' ').collect();
         let producer = |word: &str| {
-            let (id, epoch) = word.split_once('/').expect("id/epoch");
-            (id.parse().expect("an id"), epoch.parse().expect("an epoch"))
+            let (id, epoch) = word.split_once('/').expect("a producer is written as id/epoch");
+            (id.parse().expect("the producer id is a number"), epoch.parse().expect("the epoch is a number"))
         };
         let named = |(id, epoch): (i64, i16)| format!("producer {id}/{epoch}");
         let answer = match words[..] {
             ["init"] => Some(self.init(None).map(named)),
             ["init", before] => Some(self.init(Some(producer(before))).map(named)),
             ["add", of, version, partition] => {
-                let index = partition.parse().expect("a partition");
+                let index = partition.parse().expect("the partition is a number");
                 Some(self.add(producer(of), version == "v2", false, index).map(|()| "ok".to_owned()))
             }
             ["end", of, version, how] => Some(self.end(producer(of), version == "v2", how == "commit").map(named)),
@@ -193,7 +193,7 @@ impl World {
                 None
             }
             ["pass", ms] => {
-                self.now_ms += ms.parse::<u64>().expect("milliseconds");
+                self.now_ms += ms.parse::<u64>().expect("the duration is a number");
                 self.tick();
                 None
             }
@@ -202,14 +202,14 @@ impl World {
                 self.tick();
                 None
             }
-            _ => panic!("no command: {line}"),
+            _ => panic!("unknown command: {line}"),
         };
         let answer = answer.into_iter().map(|answer| answer.unwrap_or_else(|error| error.name().to_owned()));
         let record = |record: &Record| match &record.value {
             None => "record: forgotten".to_owned(),
             Some(value) => {
                 let Transaction { state, producer, last_epoch: _, next_id, partitions, .. } =
-                    Transaction::decode(value).expect("its own records");
+                    Transaction::decode(value).expect("the coordinator's records decode");
                 let next = if next_id < 0 { String::new() } else { format!(", then producer {next_id}") };
                 format!("record: {} {}/{}{next} {partitions:?}", state.name(), producer.id, producer.epoch)
             }
@@ -240,21 +240,21 @@ fn the_ways_of_a_transaction_are_those_of_the_golden_text() {
 #[test]
 fn a_transaction_of_version_1_keeps_its_epoch() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
     assert_eq!(producer, (101, 0));
-    assert_eq!(world.end(producer, false, true), Err(ErrorCode::InvalidTxnState), "nothing to end");
-    assert_eq!(world.add(producer, false, true, 0), Err(ErrorCode::TransactionAbortable), "not added yet");
+    assert_eq!(world.end(producer, false, true), Err(ErrorCode::InvalidTxnState), "no transaction is open");
+    assert_eq!(world.add(producer, false, true, 0), Err(ErrorCode::TransactionAbortable), "the partition was not added yet");
     assert_eq!(world.add(producer, false, false, 0), Ok(()));
     assert_eq!(world.add(producer, false, true, 0), Ok(()));
     let records = world.log.len();
     assert_eq!(world.add(producer, false, false, 0), Ok(()));
-    assert_eq!(world.log.len(), records, "what is there needs no record");
+    assert_eq!(world.log.len(), records, "adding a partition again writes no record");
     assert_eq!(world.end(producer, false, true), Ok(producer));
     assert_eq!(world.end(producer, false, true), Err(ErrorCode::ConcurrentTransactions));
     assert_eq!(world.add(producer, false, false, 1), Err(ErrorCode::ConcurrentTransactions));
     let markers = world.complete();
     assert!(markers.committed && !markers.bumped && markers.producer.epoch == 0);
-    assert_eq!(world.end(producer, false, true), Ok(producer), "a repeated request");
+    assert_eq!(world.end(producer, false, true), Ok(producer), "a retry returns the same result");
     assert_eq!(world.end(producer, false, false), Err(ErrorCode::InvalidTxnState));
     assert_eq!(world.add(producer, false, false, 1), Ok(()));
 }
@@ -262,19 +262,19 @@ fn a_transaction_of_version_1_keeps_its_epoch() {
 #[test]
 fn markers_that_were_sent_twice_do_not_end_the_next_transaction() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
-    world.add(producer, false, false, 0).expect("nothing is under way");
-    world.end(producer, false, true).expect("it is open");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
+    world.add(producer, false, false, 0).expect("no commit or abort is in progress");
+    world.end(producer, false, true).expect("the open transaction can end");
     assert!(world.machine.wants(&world.markers[0]));
     let first = world.complete();
     assert!(!world.machine.wants(&first));
-    // Of version 1 the next one has the same producer and epoch.
-    world.add(producer, false, false, 1).expect("nothing is under way");
-    world.end(producer, false, true).expect("it is open");
+    // With transaction version 1, the next transaction has the same producer id and epoch.
+    world.add(producer, false, false, 1).expect("no commit or abort is in progress");
+    world.end(producer, false, true).expect("the open transaction can end");
     assert!(!world.machine.wants(&first));
     let step = world.with(|machine, context| machine.markers_written(context, &first));
     assert!(step.records.is_empty());
-    assert_eq!(world.state(), State::PrepareCommit, "its own partition has no marker yet");
+    assert_eq!(world.state(), State::PrepareCommit, "stale markers must not complete the second transaction");
     world.complete();
     assert_eq!(world.state(), State::CompleteCommit);
 }
@@ -282,24 +282,24 @@ fn markers_that_were_sent_twice_do_not_end_the_next_transaction() {
 #[test]
 fn a_transaction_of_version_2_ends_with_a_new_epoch() {
     let mut world = World::new();
-    let first = world.init(None).expect("a new id");
+    let first = world.init(None).expect("the first InitProducerId succeeds");
     assert_eq!(world.add(first, true, false, 0), Ok(()));
-    let second = world.end(first, true, true).expect("it is open");
+    let second = world.end(first, true, true).expect("the open transaction can end");
     assert_eq!(second, (101, 1));
-    assert_eq!(world.end(first, true, true), Err(ErrorCode::ConcurrentTransactions), "repeated, not complete");
-    assert_eq!(world.add(second, true, false, 0), Err(ErrorCode::ConcurrentTransactions), "not complete");
+    assert_eq!(world.end(first, true, true), Err(ErrorCode::ConcurrentTransactions), "a retry must wait for the markers");
+    assert_eq!(world.add(second, true, false, 0), Err(ErrorCode::ConcurrentTransactions), "a new transaction must wait for the markers");
     for committed in [true, false] {
         assert_eq!(
             world.end(second, true, committed),
             Err(ErrorCode::ConcurrentTransactions),
-            "the next epoch is early"
+            "the next epoch must wait for the markers"
         );
     }
     assert_eq!(world.complete().producer, Producer { id: 101, epoch: 1 });
-    assert_eq!(world.end(first, true, true), Ok(second), "a repeated request");
+    assert_eq!(world.end(first, true, true), Ok(second), "a retry returns the same result");
     assert_eq!(world.end(first, true, false), Err(ErrorCode::InvalidTxnState));
-    assert_eq!(world.end(second, true, true), Err(ErrorCode::InvalidTxnState), "nothing to commit");
-    assert_eq!(world.end(second, true, false), Ok((101, 2)), "an abort of nothing");
+    assert_eq!(world.end(second, true, true), Err(ErrorCode::InvalidTxnState), "no transaction is open");
+    assert_eq!(world.end(second, true, false), Ok((101, 2)), "an abort without a transaction bumps the epoch");
     assert_eq!(world.state(), State::CompleteAbort);
     assert_eq!(world.add(second, true, false, 0), Err(ErrorCode::ProducerFenced));
 }
@@ -308,9 +308,9 @@ fn a_transaction_of_version_2_ends_with_a_new_epoch() {
 fn the_next_producer_of_an_id_fences_the_one_before() {
     for bumps_epoch in [false, true] {
         let mut world = World::new();
-        let old = world.init(None).expect("a new id");
-        world.add(old, bumps_epoch, false, 0).expect("it is current");
-        assert_eq!(world.init(None), Err(ErrorCode::ConcurrentTransactions), "the open one is aborted first");
+        let old = world.init(None).expect("the first InitProducerId succeeds");
+        world.add(old, bumps_epoch, false, 0).expect("the current producer is accepted");
+        assert_eq!(world.init(None), Err(ErrorCode::ConcurrentTransactions), "the open transaction is aborted first");
         assert_eq!(world.init(None), Err(ErrorCode::ConcurrentTransactions));
         for committed in [true, false] {
             let busy = if bumps_epoch { ErrorCode::ConcurrentTransactions } else { ErrorCode::ProducerFenced };
@@ -320,7 +320,7 @@ fn the_next_producer_of_an_id_fences_the_one_before() {
         assert!(!markers.committed && markers.producer.epoch > old.1);
         let refused = if bumps_epoch { ErrorCode::InvalidTxnState } else { ErrorCode::ProducerFenced };
         assert_eq!(world.end(old, bumps_epoch, true), Err(refused));
-        let new = world.init(None).expect("nothing is open");
+        let new = world.init(None).expect("InitProducerId succeeds without an open transaction");
         assert!(new.1 > markers.producer.epoch);
         for committed in [true, false] {
             assert_eq!(world.end(old, bumps_epoch, committed), Err(ErrorCode::ProducerFenced));
@@ -330,17 +330,17 @@ fn the_next_producer_of_an_id_fences_the_one_before() {
     }
 }
 
-/// The end of one that is written by an older client leaves the epoch as it is.
+/// An older client's EndTxn leaves the epoch unchanged, so the fenced producer's EndTxn could be mistaken for a retry.
 #[test]
 fn a_producer_that_was_fenced_does_not_get_the_epoch_of_the_next_one() {
     let mut world = World::new();
-    let first = world.init(None).expect("a new id");
-    world.add(first, true, false, 0).expect("it is current");
-    let old = world.end(first, true, true).expect("it commits");
+    let first = world.init(None).expect("the first InitProducerId succeeds");
+    world.add(first, true, false, 0).expect("the current producer is accepted");
+    let old = world.end(first, true, true).expect("the commit succeeds");
     world.complete();
-    let new = world.init(None).expect("nothing is open");
+    let new = world.init(None).expect("InitProducerId succeeds without an open transaction");
     assert_eq!(new, (old.0, old.1 + 1));
-    world.add(new, false, false, 0).expect("it is current");
+    world.add(new, false, false, 0).expect("the current producer is accepted");
     assert_eq!(world.end(new, false, false), Ok(new));
     world.complete();
     assert_eq!(world.end(old, true, false), Err(ErrorCode::ProducerFenced));
@@ -349,11 +349,11 @@ fn a_producer_that_was_fenced_does_not_get_the_epoch_of_the_next_one() {
 #[test]
 fn the_epoch_that_fences_writes_nothing() {
     let mut world = World::new();
-    let mut producer = world.init(None).expect("a new id");
+    let mut producer = world.init(None).expect("the first InitProducerId succeeds");
     while producer.1 < i16::MAX - 1 {
-        producer = world.end(producer, true, false).expect("an abort of nothing gives an epoch");
+        producer = world.end(producer, true, false).expect("an abort without a transaction bumps the epoch");
     }
-    world.add(producer, true, false, 0).expect("it is current");
+    world.add(producer, true, false, 0).expect("the current producer is accepted");
     world.now_ms += 100_000;
     world.tick();
     let markers = world.complete();
@@ -364,9 +364,9 @@ fn the_epoch_that_fences_writes_nothing() {
 #[test]
 fn a_transaction_that_takes_too_long_is_aborted() {
     let mut world = World::new();
-    let old = world.init(None).expect("a new id");
-    world.add(old, true, false, 0).expect("it is current");
-    let due = world.machine.next_deadline().expect("it has a timeout");
+    let old = world.init(None).expect("the first InitProducerId succeeds");
+    world.add(old, true, false, 0).expect("the current producer is accepted");
+    let due = world.machine.next_deadline().expect("the open transaction has a deadline");
     assert_eq!(due, world.now_ms + 60_000);
     world.now_ms = due - 1;
     world.tick();
@@ -376,28 +376,28 @@ fn a_transaction_that_takes_too_long_is_aborted() {
     assert_eq!(world.state(), State::PrepareAbort);
     assert_eq!(world.end(old, true, true), Err(ErrorCode::ConcurrentTransactions));
     world.complete();
-    assert_eq!(world.end(old, true, true), Err(ErrorCode::InvalidTxnState), "it is not committed");
-    assert_eq!(world.add(old, true, false, 0), Err(ErrorCode::ProducerFenced), "its epoch is over");
-    let next = world.end(old, true, false).expect("it is aborted");
+    assert_eq!(world.end(old, true, true), Err(ErrorCode::InvalidTxnState), "a timed-out transaction cannot commit");
+    assert_eq!(world.add(old, true, false, 0), Err(ErrorCode::ProducerFenced), "the old epoch is fenced");
+    let next = world.end(old, true, false).expect("a timed-out transaction can be aborted");
     assert_eq!(next, (old.0, old.1 + 1));
-    assert_eq!(world.add(next, true, false, 0), Ok(()), "a producer that was too slow goes on");
+    assert_eq!(world.add(next, true, false, 0), Ok(()), "a timed-out producer continues with the new epoch");
 }
 
 #[test]
 fn a_producer_that_was_too_slow_with_its_last_epoch_gets_another_id() {
     let (mut world, last) = World::at_last_epoch();
     world.time_out();
-    assert_eq!(world.init(Some(last)), Err(ErrorCode::ProducerFenced), "no client may have the epoch that ended it");
+    assert_eq!(world.init(Some(last)), Err(ErrorCode::ProducerFenced), "the fencing epoch is never given to a client");
     assert!(world.init(None).is_ok_and(|(next, epoch)| next != last.0 && epoch == 0));
 }
 
-/// As Apache Kafka 4.1 answered the same requests.
+/// The expected results are those of Apache Kafka 4.1 for the same requests.
 #[test]
 fn a_producer_that_was_too_slow_begins_anew_unless_another_has_its_place() {
     for has_heir in [false, true] {
         let mut world = World::new();
-        let old = world.init(None).expect("a new id");
-        world.add(old, true, false, 0).expect("it is current");
+        let old = world.init(None).expect("the first InitProducerId succeeds");
+        world.add(old, true, false, 0).expect("the current producer is accepted");
         world.time_out();
         if has_heir {
             assert_eq!(world.init(None), Ok((old.0, old.1 + 2)));
@@ -406,7 +406,7 @@ fn a_producer_that_was_too_slow_begins_anew_unless_another_has_its_place() {
         }
         let next = (old.0, old.1 + 1);
         assert_eq!(world.init(Some(old)), Ok(next));
-        assert_eq!(world.init(Some(old)), Ok(next), "it has not seen the answer");
+        assert_eq!(world.init(Some(old)), Ok(next), "a retry returns the same epoch");
         assert_eq!(world.state(), State::Empty);
         assert_eq!(world.add(next, true, false, 0), Ok(()));
     }
@@ -415,13 +415,13 @@ fn a_producer_that_was_too_slow_begins_anew_unless_another_has_its_place() {
 #[test]
 fn what_was_decided_before_a_crash_is_carried_out_after_it() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
-    world.add(producer, true, false, 0).expect("it is current");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
+    world.add(producer, true, false, 0).expect("the current producer is accepted");
     let before = world.machine.ids.clone();
     world.restart();
     assert_eq!(world.machine.ids, before);
-    assert_eq!(world.machine.deadlines.len(), 1, "the timeout goes on");
-    let next = world.end(producer, true, true).expect("it is open");
+    assert_eq!(world.machine.deadlines.len(), 1, "the timeout survives a restart");
+    let next = world.end(producer, true, true).expect("the open transaction can end");
     let sent = world.markers.clone();
     world.restart();
     assert_eq!(world.machine.next_deadline(), Some(0));
@@ -436,12 +436,12 @@ fn what_was_decided_before_a_crash_is_carried_out_after_it() {
 #[test]
 fn a_producer_whose_epochs_are_used_up_gets_another_id() {
     let (mut world, last) = World::at_last_epoch();
-    let (next, epoch) = world.end(last, true, true).expect("it is open");
+    let (next, epoch) = world.end(last, true, true).expect("the open transaction can end");
     assert!(next != last.0 && epoch == 0);
     assert_eq!(world.end(last, true, true), Err(ErrorCode::ConcurrentTransactions));
     assert_eq!(world.add((next, 0), true, false, 0), Err(ErrorCode::ConcurrentTransactions));
     assert_eq!(world.complete().producer, Producer { id: last.0, epoch: i16::MAX });
-    assert_eq!(world.end(last, true, true), Ok((next, 0)), "a repeated request");
+    assert_eq!(world.end(last, true, true), Ok((next, 0)), "a retry returns the same result");
     world.set_epoch(LAST_EPOCH);
     assert!(world.init(None).is_ok_and(|(rotated, epoch)| rotated != next && epoch == 0));
 }
@@ -449,11 +449,11 @@ fn a_producer_whose_epochs_are_used_up_gets_another_id() {
 #[test]
 fn an_answer_that_was_lost_is_given_again() {
     let mut world = World::new();
-    let first = world.init(None).expect("a new id");
-    let second = world.init(Some(first)).expect("it is current");
+    let first = world.init(None).expect("the first InitProducerId succeeds");
+    let second = world.init(Some(first)).expect("the current producer is accepted");
     assert_eq!(second.1, first.1 + 1);
     assert_eq!(world.init(Some(first)), Ok(second));
-    let third = world.init(None).expect("another producer");
+    let third = world.init(None).expect("a new producer can initialize");
     assert_eq!(world.init(Some(first)), Err(ErrorCode::ProducerFenced));
     assert_eq!(world.init(Some((999, 0))), Err(ErrorCode::ProducerFenced));
     assert_eq!(third.1, second.1 + 1);
@@ -470,7 +470,7 @@ fn unknown_ids_wrong_producers_and_bad_timeouts_change_nothing() {
         assert_eq!(world.ask(request), Err(ErrorCode::InvalidTransactionTimeout));
     }
     assert!(world.log.is_empty());
-    let (id, epoch) = world.init(None).expect("a new id");
+    let (id, epoch) = world.init(None).expect("the first InitProducerId succeeds");
     let records = world.log.len();
     assert_eq!(world.add((id + 1, epoch), true, false, 0), Err(ErrorCode::InvalidProducerIdMapping));
     assert_eq!(world.add((id, epoch + 1), true, false, 0), Err(ErrorCode::ProducerFenced));
@@ -480,11 +480,11 @@ fn unknown_ids_wrong_producers_and_bad_timeouts_change_nothing() {
 #[test]
 fn ids_that_were_silent_for_a_week_are_forgotten() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.now_ms += 604_800_000 - 3_600_000;
     world.tick();
     assert_eq!(world.machine.ids.len(), 1);
-    world.now_ms = world.machine.next_deadline().expect("ids are looked through");
+    world.now_ms = world.machine.next_deadline().expect("the expiration scan is scheduled");
     world.tick();
     assert!(world.machine.ids.is_empty());
     assert_eq!(world.end(producer, true, false), Err(ErrorCode::InvalidProducerIdMapping));
@@ -498,10 +498,10 @@ fn the_log_begins_where_the_state_was_written_anew() {
     world.machine = TransactionCoordinator::new(TransactionConfig::default(), 2_000);
     let mut last = (0, 0);
     for round in 0..500 {
-        last = world.init(None).expect("nothing is open");
+        last = world.init(None).expect("InitProducerId succeeds without an open transaction");
         if round % 7 == 0 {
-            world.add(last, true, false, 0).expect("it is current");
-            world.end(last, true, round % 2 == 0).expect("it is open");
+            world.add(last, true, false, 0).expect("the current producer is accepted");
+            world.end(last, true, round % 2 == 0).expect("the open transaction can end");
             world.complete();
         }
         let other = TransactionRequest::InitProducerId {
@@ -510,11 +510,11 @@ fn the_log_begins_where_the_state_was_written_anew() {
             expected: None,
             spare_id: 10_000 + round,
         };
-        world.producer(other).expect("nothing is open");
+        world.producer(other).expect("InitProducerId succeeds without an open transaction");
         world.now_ms += 2;
         world.tick();
     }
-    assert!(world.log.len() as i64 - world.start < 300, "a load reads what a pass has left");
+    assert!(world.log.len() as i64 - world.start < 300, "snapshots keep the log short");
     let before = world.machine.ids.clone();
     world.restart();
     let kept = |ids: &BTreeMap<String, Transaction>| -> Vec<_> {
@@ -527,15 +527,15 @@ fn the_log_begins_where_the_state_was_written_anew() {
 #[test]
 fn without_room_nothing_changes_and_whoever_asks_is_answered() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
-    world.add(producer, true, false, 0).expect("it is current");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
+    world.add(producer, true, false, 0).expect("the current producer is accepted");
     let before = world.machine.ids.clone();
     let deadline = world.machine.next_deadline();
     world.has_room = false;
     assert_eq!(world.init(None), Err(ErrorCode::CoordinatorNotAvailable));
     assert_eq!(world.add(producer, true, false, 1), Err(ErrorCode::CoordinatorNotAvailable));
     assert_eq!(world.end(producer, true, true), Err(ErrorCode::CoordinatorNotAvailable));
-    assert_eq!(world.add(producer, true, true, 0), Ok(()), "it only asks");
+    assert_eq!(world.add(producer, true, true, 0), Ok(()), "verification needs no disk space");
     world.now_ms += 100_000;
     world.tick();
     assert!(world.markers.is_empty());
@@ -543,13 +543,13 @@ fn without_room_nothing_changes_and_whoever_asks_is_answered() {
     assert_eq!(world.machine.next_deadline(), deadline);
     world.has_room = true;
     world.tick();
-    assert_eq!(world.state(), State::PrepareAbort, "what was put off is done");
+    assert_eq!(world.state(), State::PrepareAbort, "the postponed timeout is processed");
 }
 
 #[test]
 fn a_transaction_that_no_record_can_hold_is_refused() {
     let mut world = World::new();
-    let producer = world.init(None).expect("a new id");
+    let producer = world.init(None).expect("the first InitProducerId succeeds");
     let request = |partitions: i32| TransactionRequest::AddPartitions {
         transactional_id: ID.into(),
         producer: Producer { id: producer.0, epoch: producer.1 },
@@ -567,12 +567,12 @@ fn a_transaction_that_no_record_can_hold_is_refused() {
 fn what_ids_take_is_counted_and_no_new_one_is_taken_without_memory() {
     let mut world = World::new();
     let empty = world.machine.memory_bytes();
-    let producer = world.init(None).expect("there is memory");
+    let producer = world.init(None).expect("the request fits in the memory budget");
     let one = world.machine.memory_bytes();
     assert!(one > empty);
     world.memory_left = 0;
     assert_eq!(world.add(producer, true, false, 0), Err(ErrorCode::CoordinatorLoadInProgress));
-    assert_eq!(world.init(None), Ok((producer.0, producer.1 + 1)), "the id is known");
+    assert_eq!(world.init(None), Ok((producer.0, producer.1 + 1)), "an existing transactional id needs no more memory");
     let of_another = TransactionRequest::InitProducerId {
         transactional_id: "another".into(),
         timeout_ms: 60_000,
@@ -581,22 +581,22 @@ fn what_ids_take_is_counted_and_no_new_one_is_taken_without_memory() {
     };
     let records = world.log.len();
     assert_eq!(world.producer(of_another.clone()), Err(ErrorCode::CoordinatorLoadInProgress));
-    assert_eq!((world.machine.memory_bytes(), world.log.len()), (one, records), "what is refused leaves no trace");
+    assert_eq!((world.machine.memory_bytes(), world.log.len()), (one, records), "a rejected request changes nothing");
     world.memory_left = usize::MAX;
     let producer = (producer.0, producer.1 + 1);
-    world.add(producer, true, false, 0).expect("there is memory");
+    world.add(producer, true, false, 0).expect("the request fits in the memory budget");
     assert!(world.machine.memory_bytes() > one);
     world.memory_left = 0;
-    world.end(producer, true, true).expect("an end needs none");
+    world.end(producer, true, true).expect("EndTxn needs no memory");
     world.memory_left = usize::MAX;
-    world.producer(of_another).expect("there is memory");
+    world.producer(of_another).expect("the request fits in the memory budget");
     assert!(world.machine.memory_bytes() > 2 * one - 200);
 }
 
 #[test]
 fn however_many_ids_come_those_that_are_known_go_on() {
     let mut world = World::new();
-    let producer = world.init(None).expect("there is memory");
+    let producer = world.init(None).expect("the request fits in the memory budget");
     (world.memory_left, world.kept_for_known) = (100_000, 100_000);
     let of_another = TransactionRequest::InitProducerId {
         transactional_id: "another".into(),
@@ -605,18 +605,18 @@ fn however_many_ids_come_those_that_are_known_go_on() {
         spare_id: 1_000,
     };
     assert_eq!(world.producer(of_another), Err(ErrorCode::CoordinatorLoadInProgress));
-    world.add(producer, true, false, 0).expect("this is kept for it");
+    world.add(producer, true, false, 0).expect("an existing transactional id can use the reserve");
 }
 
 #[test]
 fn an_epoch_that_a_damaged_log_may_have_given_is_not_given_again() {
     let mut world = World::new();
-    let (id, _) = world.init(None).expect("the first producer");
+    let (id, _) = world.init(None).expect("the first InitProducerId succeeds");
     let known = world.log.clone();
     assert_eq!(world.init(None), Ok((id, 1)));
     let replay = |world: &mut World, records: &[Record]| {
         for record in records {
-            world.machine.replay(0, &record.key, record.value.as_deref()).expect("its own record");
+            world.machine.replay(0, &record.key, record.value.as_deref()).expect("the coordinator's records decode");
         }
     };
     for is_told_again in [false, true] {

@@ -1,35 +1,38 @@
-//! Address space for buffers whose size is a power of two, so that each gives its memory back by itself.
+//! An mmap-based allocator for power-of-two buffers that returns each freed buffer's memory to the OS.
 //!
-//! An allocator puts several buffers on a page of its own, of some MiB, and gives that back when all of them are free: a few
-//! that live long then keep many times their size. Here the system has a buffer's memory as soon as nobody uses it, and only
-//! its addresses are kept for the next one. Invariant: a block has one owner at a time, who finds zeros in it.
+//! A general-purpose allocator packs several buffers into a region of a few MiB and releases the region only when all
+//! of them are free, so a few long-lived buffers can pin many times their size. This allocator releases the physical
+//! memory immediately and keeps only the address range for reuse.
+//!
+//! Invariant: a block has one owner at a time, and is zeroed when it is handed out.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-/// Addresses are taken in steps of so many bytes, each for buffers of one size.
+/// Size of each memory mapping. A mapping is divided into blocks of a single size.
 const STEP: usize = 4 << 20;
 
-/// Free blocks by the power of two that is their size, for all cores: what one takes another may give back.
+/// Free lists, indexed by the base-2 logarithm of the block size. Shared by all cores, because one core may free a
+/// block that another allocated.
 static FREE: Mutex<[Vec<Block>; usize::BITS as usize]> = Mutex::new([const { Vec::new() }; usize::BITS as usize]);
 
-/// The size of the system's pages.
+/// The OS page size in bytes.
 static PAGE_BYTES: LazyLock<usize> = LazyLock::new(|| {
-    // SAFETY: it reads a constant.
+    // SAFETY: `sysconf` only reads a constant.
     let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    usize::try_from(bytes).expect("each system says how large its pages are")
+    usize::try_from(bytes).expect("sysconf must report the page size")
 });
 
-/// A block that nobody uses.
+/// A free block of address space.
 struct Block(NonNull<u8>);
 
-// SAFETY: it is memory without an owner, and not tied to a thread.
+// SAFETY: a free block has no owner and is not tied to a thread.
 unsafe impl Send for Block {}
 
-/// A block of `size` zero bytes, a power of two of at least a page; it is aligned to a page.
+/// Allocates a zeroed, page-aligned block. `size` must be a power of two and at least one page.
 pub(super) fn take(size: usize) -> NonNull<u8> {
-    assert!(size.is_power_of_two() && size <= STEP, "a block has a size of its class");
+    assert!(size.is_power_of_two() && size <= STEP, "the block size must be a power of two no larger than a mapping");
     let class = size.trailing_zeros() as usize;
     let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(Block(memory)) = free[class].pop() {
@@ -37,24 +40,24 @@ pub(super) fn take(size: usize) -> NonNull<u8> {
     }
     let Some(first) = NonNull::new(map(STEP)) else {
         drop(free);
-        handle_alloc_error(Layout::from_size_align(size, 1).expect("a small alignment"))
+        handle_alloc_error(Layout::from_size_align(size, 1).expect("an alignment of 1 is always valid"))
     };
-    // SAFETY: all of them lie within the new mapping.
+    // SAFETY: every block lies within the new mapping.
     free[class].extend((1..STEP / size).rev().map(|at| Block(unsafe { first.add(at * size) })));
     first
 }
 
-/// Gives back a block that [`take`] gave for this size.
+/// Frees a block that [`allocate`] returned for the same `size`.
 ///
 /// # Safety
-/// The caller is its owner, and does not use it any more.
+/// The caller must own the block and must not use it afterwards.
 pub(super) unsafe fn give_back(memory: NonNull<u8>, size: usize) {
-    // The system takes whole pages, and some have pages of 64 KiB, on which others have their blocks.
+    // The OS releases only whole pages. With 64 KiB pages, a small block shares its page with other blocks.
     let is_alone = size.is_multiple_of(*PAGE_BYTES);
-    // SAFETY: the block lies in a mapping of ours, and nobody uses it. The next one to read it finds zeros.
+    // SAFETY: the block lies in one of our mappings and is unused. It reads as zeros afterwards.
     let is_given = is_alone && unsafe { libc::madvise(memory.as_ptr().cast(), size, libc::MADV_DONTNEED) } == 0;
     if !is_given {
-        // Or it is locked into memory, which is no fault: it stays there for the next one.
+        // The page is shared or locked in memory. That is not an error: zero the block for its next owner.
         // SAFETY: as above.
         unsafe { memory.write_bytes(0, size) };
     }
@@ -62,16 +65,16 @@ pub(super) unsafe fn give_back(memory: NonNull<u8>, size: usize) {
     free[size.trailing_zeros() as usize].push(Block(memory));
 }
 
-/// New addresses with zeros; null if there are none.
+/// Maps `size` bytes of zeroed anonymous memory. Returns null on failure.
 fn map(size: usize) -> *mut u8 {
     let (access, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-    // SAFETY: a new anonymous mapping touches no memory that anybody has.
+    // SAFETY: a new anonymous mapping does not overlap any memory in use.
     let mapped = unsafe { libc::mmap(null_mut(), size, access, kind, -1, 0) };
     if mapped == libc::MAP_FAILED {
         return null_mut();
     }
-    // Of a huge page no part can be given back. A kernel without them refuses, and is right.
-    // SAFETY: the mapping is ours.
+    // A huge page cannot be partly released. The call fails harmlessly on kernels without huge pages.
+    // SAFETY: we own the mapping.
     unsafe { libc::madvise(mapped, size, libc::MADV_NOHUGEPAGE) };
     mapped.cast()
 }

@@ -1,22 +1,23 @@
-//! Faults on the real backend, for tests of a whole process: the n-th operation of a kind goes wrong.
+//! Fault injection in the io_uring backend, for whole-process tests. Built only with the `faults` feature.
 //!
-//! Only in builds with the feature `faults`. `CORELOG_FAULT` holds rules separated by commas, each
-//! `<what>:<operation>:<n>[+]`: what is `eio`, `ecanceled`, `short`, `delay` or `unflushed`; the operation is
-//! `write`, `durable-write`, `sync` or `read`; n counts that operation's completions on each core from 1, and
-//! `+` means from then on. The kernel has done the operation all the same, as a disk may have that reports an
-//! error; a short result is half of the true one, a delay is a second. `unflushed` takes a `durable-write`
-//! alone, counts its starts, and leaves the flush out.
+//! `CORELOG_FAULT` holds comma-separated rules of the form `<fault>:<operation>:<n>[+]`:
+//! - The fault is `eio`, `ecanceled`, `short` (halves the result), `delay` (by one second) or `unflushed`.
+//! - The operation is `write`, `durable-write`, `sync` or `read`.
+//! - `n` selects the n-th completion of that operation on each core, counting from 1. `+` also selects all later ones.
+//!
+//! The kernel still performs the operation, as a real disk that reports an error may have done. `unflushed` applies
+//! only to `durable-write`: it counts submissions rather than completions, and omits the flush.
 
 use super::op::Op;
 
 const DELAY_NS: u64 = 1_000_000_000;
 
-/// What happens to a completion.
+/// How a completion is reported after fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It is reported with this result.
+    /// Report the completion immediately with this result.
     Report(i32),
-    /// It is reported with its result, this many nanoseconds later.
+    /// Report the real result after this many nanoseconds.
     Delay(u64),
 }
 
@@ -45,15 +46,15 @@ struct Rule {
     seen: u64,
 }
 
-/// The rules and how far each has counted.
+/// The fault injection rules and their operation counters.
 #[derive(Debug, Default)]
 pub(super) struct Faults(Vec<Rule>);
 
 impl Faults {
-    /// The rules of the environment.
+    /// Parses the rules in `CORELOG_FAULT`.
     ///
     /// # Panics
-    /// If they are malformed: a test that injects nothing would prove nothing.
+    /// Panics if a rule is malformed, so that a test cannot pass without injecting its fault.
     pub(super) fn from_environment() -> Faults {
         Faults::parse(&std::env::var("CORELOG_FAULT").unwrap_or_default())
     }
@@ -61,11 +62,11 @@ impl Faults {
     fn parse(rules: &str) -> Faults {
         let rules = rules.split(',').filter(|rule| !rule.is_empty());
         Faults(
-            rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("CORELOG_FAULT has no meaning: {rule}"))).collect(),
+            rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("invalid CORELOG_FAULT rule: {rule}"))).collect(),
         )
     }
 
-    /// Counts a start: the operation may lose its flush.
+    /// Counts a submission, and removes its flush if an `unflushed` rule fires.
     pub(super) fn begin(&mut self, op: &mut Op) {
         for rule in self.0.iter_mut().filter(|rule| rule.fault == Fault::Unflushed) {
             if rule.strikes(op, 0)
@@ -76,7 +77,7 @@ impl Faults {
         }
     }
 
-    /// Counts a completion; what becomes of it.
+    /// Counts a completion and decides how to report it.
     pub(super) fn strike(&mut self, op: &Op, result: i32) -> Verdict {
         let mut verdict = Verdict::Report(result);
         for rule in self.0.iter_mut().filter(|rule| rule.fault != Fault::Unflushed) {
@@ -85,7 +86,7 @@ impl Faults {
                     Fault::Error(errno) => Verdict::Report(-errno),
                     Fault::Short => Verdict::Report(if result > 0 { (result / 2).max(1) } else { result }),
                     Fault::Delay => Verdict::Delay(DELAY_NS),
-                    Fault::Unflushed => unreachable!("it strikes at the start"),
+                    Fault::Unflushed => unreachable!("the unflushed fault is injected at submission"),
                 };
             }
         }
@@ -94,7 +95,7 @@ impl Faults {
 }
 
 impl Rule {
-    /// Counts the operation if it is of the rule's kind; whether it is struck. `result` is what the kernel made of it.
+    /// Counts `op` if it matches the rule, and returns true if the rule fires. `result` is the kernel's result.
     fn strikes(&mut self, op: &Op, result: i32) -> bool {
         if !self.target.matches(op) {
             return false;
@@ -102,7 +103,7 @@ impl Rule {
         self.seen += 1;
         let struck = self.seen == self.first || (self.lasting && self.seen > self.first);
         if struck {
-            // Tests look for this: a rule that never struck would prove nothing.
+            // Tests match this log line to verify that the rule fired.
             let (fault, operation, number) = (self.fault, self.target, self.seen);
             tracing::warn!(?fault, ?operation, number, result, "a fault is injected");
         }
@@ -154,7 +155,7 @@ mod tests {
     use std::rc::Rc;
 
     fn sync() -> Op {
-        let file = super::super::system::eventfd().expect("a descriptor");
+        let file = super::super::system::eventfd().expect("failed to create an eventfd");
         Op::Sync { file: Rc::new(file), metadata: false }
     }
 
@@ -176,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_durable_write_loses_its_flush() {
-        let file = Rc::new(super::super::system::eventfd().expect("a descriptor"));
+        let file = Rc::new(super::super::system::eventfd().expect("failed to create an eventfd"));
         let mut faults = Faults::parse("unflushed:durable-write:2+");
         let flushed = [0; 3].map(|_| {
             let mut op = Op::Write { file: file.clone(), position: 0, bytes: Bytes::new(), durable: true };
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "CORELOG_FAULT has no meaning")]
+    #[should_panic(expected = "invalid CORELOG_FAULT rule")]
     fn a_rule_without_meaning_is_refused() {
         Faults::parse("eio:write:0");
     }

@@ -1,6 +1,6 @@
-//! The operations of the ring, each with all that the kernel reads and writes on its behalf.
+//! io_uring operations, each of which owns the memory that the kernel accesses for it.
 //!
-//! The invariant: an entry points only into heap memory that its [`Op`] owns, so that the `Op` may be moved.
+//! Invariant: a submission entry points only to heap memory owned by its [`Op`], so the `Op` itself may be moved.
 
 use std::ffi::CString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
@@ -14,26 +14,26 @@ use io_uring::{opcode, squeue};
 use super::target;
 use crate::io::buffer::Buffer;
 
-/// An open file, socket or event that operations keep open.
+/// A shared file, socket or eventfd descriptor. Operations hold a clone to keep it open.
 pub(in crate::io) type Descriptor = Rc<dyn AsRawFd>;
 
-/// Most chunks that one send takes; a longer list is sent in several.
+/// Maximum number of chunks per send operation. Longer lists take several sends.
 pub(in crate::io) const MAX_CHUNKS: usize = 64;
 
-/// What operations wait for. The kinds have places of their own, so that none keeps another out.
+/// The category of an operation. Each category has its own in-flight limit, so that none can starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A disk, the kernel itself, or what there are few of: other cores, and who connects.
+    /// Disk operations, and the few operations that wait for other cores or for new connections.
     Other,
-    /// A peer that reads: as a rule its machine has room, and it does not wait at all.
+    /// A socket send, which usually completes immediately because buffer space is available.
     Send,
-    /// A peer that says something, perhaps never.
+    /// A socket receive, which may wait for the peer indefinitely.
     Receive,
 }
 
-/// One operation and its memory.
+/// An io_uring operation, together with the buffers and descriptors that it uses.
 pub(in crate::io) enum Op {
-    /// Fills `buffer`'s length.
+    /// Reads up to `buffer.len()` bytes from a file.
     Read {
         file: Descriptor,
         position: u64,
@@ -56,12 +56,12 @@ pub(in crate::io) enum Op {
         position: u64,
         len: u64,
     },
-    /// Only for a ring that [`super::Ring::truncates`].
+    /// Sets a file's length. Requires [`super::Ring::supports_truncate`].
     Truncate {
         file: Descriptor,
         len: u64,
     },
-    /// Gives a new descriptor.
+    /// Opens a file. The result is the new descriptor.
     Open {
         path: CString,
         flags: i32,
@@ -77,7 +77,7 @@ pub(in crate::io) enum Op {
         path: CString,
         dir: bool,
     },
-    /// Gives a new descriptor.
+    /// Accepts a connection. The result is the new descriptor.
     Accept {
         socket: Descriptor,
         peer: Box<Peer>,
@@ -86,7 +86,7 @@ pub(in crate::io) enum Op {
         socket: Descriptor,
         address: Box<Address>,
     },
-    /// Fills `buffer`'s spare capacity, with `most` bytes at most; its length stays.
+    /// Receives up to `max` bytes into the spare capacity of `buffer`, without updating its length.
     Receive {
         socket: Descriptor,
         buffer: BytesMut,
@@ -97,25 +97,25 @@ pub(in crate::io) enum Op {
         chunks: Vec<Bytes>,
         message: Option<Box<Message>>,
     },
-    /// Completes when there is something to read.
+    /// Waits until the descriptor is readable.
     Readable {
         event: Descriptor,
     },
 }
 
-/// Where the kernel writes an accepted peer's address. An IPv4 address lies where `sin6_flowinfo` is.
+/// Storage for the peer address that `accept` returns. An IPv4 address overlays `sin6_flowinfo`.
 pub(in crate::io) struct Peer {
     address: libc::sockaddr_in6,
     len: libc::socklen_t,
 }
 
-/// An address for the kernel to read.
+/// A socket address in the kernel's representation.
 pub(in crate::io) enum Address {
     V4(libc::sockaddr_in),
     V6(libc::sockaddr_in6),
 }
 
-/// The header and the vector of a send of several chunks.
+/// The `msghdr` and `iovec` array of a vectored send.
 pub(in crate::io) struct Message {
     header: libc::msghdr,
     vector: Vec<libc::iovec>,
@@ -134,7 +134,7 @@ impl Peer {
         Box::new(Peer { address: EMPTY_V6, len: size_of::<libc::sockaddr_in6>() as libc::socklen_t })
     }
 
-    /// The address that the kernel wrote.
+    /// Decodes the peer address that the kernel stored.
     pub(in crate::io) fn address(&self) -> SocketAddr {
         let port = u16::from_be(self.address.sin6_port);
         if i32::from(self.address.sin6_family) == libc::AF_INET {
@@ -174,11 +174,11 @@ impl Address {
 }
 
 impl Message {
-    /// A message of the first [`MAX_CHUNKS`] chunks, whose bytes must stay where they are.
+    /// Builds a message that points to the first [`MAX_CHUNKS`] chunks. Their bytes must not move while it is in use.
     fn new(chunks: &[Bytes]) -> Box<Message> {
         let part = |chunk: &Bytes| libc::iovec { iov_base: chunk.as_ptr().cast_mut().cast(), iov_len: chunk.len() };
         let mut vector: Vec<_> = chunks.iter().take(MAX_CHUNKS).map(part).collect();
-        // SAFETY: a msghdr of zeros is one without address, vector and control data.
+        // SAFETY: an all-zero `msghdr` is valid: it has no address, data or control data.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
         header.msg_iov = vector.as_mut_ptr();
         header.msg_iovlen = vector.len();
@@ -187,19 +187,19 @@ impl Message {
 }
 
 impl Op {
-    /// A send of `chunks`, at most [`MAX_CHUNKS`] of them.
+    /// Creates an operation that sends up to [`MAX_CHUNKS`] of `chunks`.
     pub(in crate::io) fn send(socket: Descriptor, chunks: Vec<Bytes>) -> Op {
         let message = (chunks.len() > 1).then(|| Message::new(&chunks));
         Op::Send { socket, chunks, message }
     }
 
-    /// Whether it may wait for ever: for a peer or an event rather than for a disk.
+    /// Returns true if the operation waits for a peer or an event, and so may never complete.
     pub(super) fn waits_for_peer(&self) -> bool {
         use Op::{Accept, Connect, Readable, Receive, Send};
         matches!(self, Accept { .. } | Connect { .. } | Receive { .. } | Send { .. } | Readable { .. })
     }
 
-    /// What it waits for.
+    /// Returns the category whose in-flight limit applies to this operation.
     pub(super) fn kind(&self) -> Kind {
         match self {
             Op::Receive { .. } => Kind::Receive,
@@ -208,15 +208,15 @@ impl Op {
         }
     }
 
-    /// Drops an operation that completed after its future was gone, and closes what it opened.
+    /// Disposes of a completed operation whose future was dropped, closing any descriptor that it created.
     pub(super) fn discard(self, result: i32) {
         if result >= 0 && matches!(self, Op::Open { .. } | Op::Accept { .. }) {
-            // SAFETY: the kernel just gave us this descriptor, and nobody else has seen it.
+            // SAFETY: the kernel just created this descriptor, and it has no other owner.
             drop(unsafe { OwnedFd::from_raw_fd(result) });
         }
     }
 
-    /// The submission. It points into what `self` owns on the heap.
+    /// Builds the submission queue entry, which points to heap memory owned by `self`.
     pub(super) fn entry(&mut self) -> squeue::Entry {
         let here = Fd(libc::AT_FDCWD);
         match self {
@@ -265,7 +265,8 @@ impl Op {
     }
 }
 
-/// MSG_WAITALL has the kernel go on after a partial send instead of coming back to us for the rest.
+/// Builds the submission entry for a send. MSG_WAITALL makes the kernel continue after a partial send instead of
+/// completing early.
 fn send_entry(socket: Fd, chunks: &[Bytes], message: Option<&Message>) -> squeue::Entry {
     let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
     match message {
@@ -280,16 +281,16 @@ fn send_entry(socket: Fd, chunks: &[Bytes], message: Option<&Message>) -> squeue
     }
 }
 
-/// Adds the `received` bytes that the kernel wrote after `buffer`'s length to it.
+/// Extends `buffer` by the `received` bytes that the kernel wrote to its spare capacity.
 pub(in crate::io) fn extend_received(buffer: &mut BytesMut, received: usize) {
     let len = buffer.len() + received;
-    assert!(len <= buffer.capacity(), "the kernel writes no more than it was given room for");
+    assert!(len <= buffer.capacity(), "received bytes must fit in the buffer's capacity");
     // SAFETY: the kernel has written these bytes, and they lie within the capacity.
     unsafe { buffer.set_len(len) };
 }
 
-/// The descriptor that an [`Op::Open`] or [`Op::Accept`] gave.
+/// Takes ownership of the descriptor returned by an [`Op::Open`] or [`Op::Accept`].
 pub(in crate::io) fn opened(result: usize) -> OwnedFd {
-    // SAFETY: called once, with the result of an operation that makes a descriptor for us alone.
+    // SAFETY: called exactly once per newly created descriptor, which has no other owner.
     unsafe { OwnedFd::from_raw_fd(result as i32) }
 }

@@ -1,4 +1,4 @@
-//! System calls without a safe binding in the standard library, each behind a safe function.
+//! Safe wrappers for system calls that the standard library does not expose.
 
 use std::ffi::CString;
 use std::io;
@@ -19,31 +19,31 @@ pub(in crate::io) fn monotonic_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    assert_eq!(result, 0, "Linux has a monotonic clock");
+    assert_eq!(result, 0, "CLOCK_MONOTONIC is always available on Linux");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// How long this thread has run, in nanoseconds.
+/// Returns the CPU time used by the current thread, in nanoseconds.
 pub(in crate::io) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    assert_eq!(result, 0, "Linux has a clock for each thread");
+    assert_eq!(result, 0, "CLOCK_THREAD_CPUTIME_ID is always available on Linux");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Memory comes in small pages from here on. What a core allocates is mostly small beside a huge page, is reused
-/// from pools, and had each of its allocations cleared as 2 MiB: 5 of 8 CPU-seconds per GB produced were that.
+/// Disables transparent huge pages for the process. Most allocations are small and pooled, yet each made the kernel
+/// zero 2 MiB, which was measured at 5 of 8 CPU-seconds per GB produced.
 pub(in crate::io) fn without_huge_pages() {
-    // SAFETY: the call takes no memory. Where the kernel knows no huge pages it fails, and nothing is lost.
+    // SAFETY: the call takes no pointers. It fails harmlessly on kernels without huge pages.
     let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
-/// Raises the bound on this process's open file descriptors as far as it may; gives the bound then in force, or `None`
-/// if there is none. Shells and service managers set it to 1024 for the sake of programs that use `select`.
+/// Raises the soft limit on open files (RLIMIT_NOFILE) to the hard limit. Returns the effective limit, or `None` if
+/// unlimited. Shells and service managers default to 1024 for programs that use `select`.
 pub fn raise_descriptor_limit() -> Option<usize> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is valid for the calls. Raising up to the hard limit is always allowed; if not, the old holds.
+    // SAFETY: `limit` is valid for both calls. If raising the limit fails, the old limit stays in effect.
     unsafe {
         check(libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit)).ok()?;
         let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
@@ -54,12 +54,12 @@ pub fn raise_descriptor_limit() -> Option<usize> {
     (limit.rlim_cur != libc::RLIM_INFINITY).then(|| usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
 }
 
-/// Bytes that this process may lock in memory; `u64::MAX` if there is no bound.
+/// Returns the locked memory limit (RLIMIT_MEMLOCK) in bytes, or `u64::MAX` if unlimited.
 pub(in crate::io) fn most_locked_memory() -> u64 {
     limit_of(libc::RLIMIT_MEMLOCK)
 }
 
-/// Bytes of address space that this process may have; `u64::MAX` if there is no bound.
+/// Returns the address space limit (RLIMIT_AS) in bytes, or `u64::MAX` if unlimited.
 pub fn most_address_space() -> u64 {
     limit_of(libc::RLIMIT_AS)
 }
@@ -71,9 +71,9 @@ fn limit_of(resource: libc::__rlimit_resource_t) -> u64 {
     asked.map_or(u64::MAX, |_| limit.rlim_cur)
 }
 
-/// Has this thread run after those of usual priority. Where it may not be lowered it runs as they do.
+/// Lowers the current thread's scheduling priority to nice 10. Failure is ignored.
 pub(in crate::io) fn lower_priority() {
-    // SAFETY: the call takes no memory; on Linux 0 names the calling thread alone.
+    // SAFETY: the call takes no pointers. On Linux, id 0 selects only the calling thread.
     let _ = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
 }
 
@@ -87,38 +87,38 @@ pub(in crate::io) fn random() -> [u64; 32] {
             return numbers;
         }
         let error = io::Error::last_os_error();
-        assert_eq!(error.kind(), io::ErrorKind::Interrupted, "the kernel gives random numbers: {error}");
+        assert_eq!(error.kind(), io::ErrorKind::Interrupted, "getrandom failed: {error}");
     }
 }
 
-/// A new event counter. It blocks: a read of it in a ring waits instead of failing.
+/// Creates an eventfd. It is in blocking mode, so a read through io_uring waits instead of failing.
 pub(in crate::io) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no memory, and its result is ours alone.
+    // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::eventfd(0, libc::EFD_CLOEXEC))?)) }
 }
 
-/// Adds one to an event counter, which wakes its reader.
+/// Increments an eventfd, which wakes its reader.
 pub(in crate::io) fn signal(event: BorrowedFd<'_>) {
     signal_raw(event.as_raw_fd());
 }
 
-/// Async-signal-safe.
+/// Increments the eventfd `event`. This function is async-signal-safe.
 fn signal_raw(event: i32) {
     let one = 1u64;
     // SAFETY: eight bytes are read from `one`. A write can fail only by overflow, when the reader is awake.
     let _ = unsafe { libc::write(event, (&raw const one).cast(), size_of::<u64>()) };
 }
 
-/// Sets an event counter that is above zero to zero.
+/// Resets an eventfd to zero. Its counter must be nonzero, or the call blocks.
 pub(in crate::io) fn reset(event: &OwnedFd) {
     let mut count = 0u64;
-    // SAFETY: eight bytes are written to `count`. The caller is the only reader, so that there is something to read.
+    // SAFETY: eight bytes are written to `count`. The caller is the only reader, so the counter is still nonzero.
     let _ = unsafe { libc::read(event.as_raw_fd(), (&raw mut count).cast(), size_of::<u64>()) };
 }
 
-/// The set of this one processor.
+/// Returns a CPU set that contains only `cpu`.
 pub(super) fn cpu_set(cpu: usize) -> libc::cpu_set_t {
-    assert!(cpu < libc::CPU_SETSIZE as usize, "a processor's number fits the kernel's set");
+    assert!(cpu < libc::CPU_SETSIZE as usize, "the CPU number must be below CPU_SETSIZE");
     // SAFETY: a set of zeros is the empty set, and `cpu` is within its size.
     unsafe {
         let mut set = std::mem::zeroed();
@@ -130,11 +130,11 @@ pub(super) fn cpu_set(cpu: usize) -> libc::cpu_set_t {
 /// A stream socket for `address`'s family.
 pub(in crate::io) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: the call takes no memory, and its result is ours alone.
+    // SAFETY: the call takes no pointers, and the new descriptor has no other owner.
     unsafe { Ok(OwnedFd::from_raw_fd(check(libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0))?)) }
 }
 
-/// Whether the peer of a connected socket has ended its side, also while what it sent before is unread.
+/// Returns true if the peer has closed its side of the socket, even if received data is still unread.
 pub(in crate::io) fn peer_has_ended(socket: BorrowedFd<'_>) -> bool {
     let mut state = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: `state` is valid for the call, which does not wait.
@@ -142,9 +142,9 @@ pub(in crate::io) fn peer_has_ended(socket: BorrowedFd<'_>) -> bool {
     changed > 0 && state.revents != 0
 }
 
-/// Sends what a connected socket takes without a wait; gives how much, and 0 for any error.
+/// Sends as much as the socket accepts without blocking. Returns the byte count, or 0 on any error.
 pub(in crate::io) fn send_at_once(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
-    // SAFETY: all zeros are a header without address, data or control.
+    // SAFETY: an all-zero `msghdr` is valid: it has no address, data or control data.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len() as _);
     // SAFETY: an `IoSlice` is an `iovec`; the kernel only reads them and their bytes, and is done when the call returns.
@@ -152,23 +152,23 @@ pub(in crate::io) fn send_at_once(socket: BorrowedFd<'_>, slices: &[io::IoSlice<
     usize::try_from(sent).unwrap_or(0)
 }
 
-/// How many bytes have come that nobody has read.
+/// Returns the number of bytes waiting in the socket's receive buffer.
 pub(in crate::io) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the kernel writes one integer, to where there is one.
+    // SAFETY: FIONREAD writes one integer, and `bytes` is valid for that write.
     let told = unsafe { libc::ioctl(socket.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
     if told == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
-/// The path for the kernel.
+/// Converts `path` to a C string.
 ///
 /// # Errors
-/// InvalidInput if it holds a zero byte.
+/// `InvalidInput` if the path contains a NUL byte.
 pub(in crate::io) fn path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// What there is of the filesystem that holds `path`, and is left for us.
+/// Returns the size and free space of the filesystem that contains the path `at`.
 pub(in crate::io) fn disk_space(at: &Path) -> io::Result<DiskSpace> {
     let name = path(at)?;
     // SAFETY: the name ends with a zero byte, and the result is valid memory of the right type.
@@ -181,36 +181,36 @@ pub(in crate::io) fn disk_space(at: &Path) -> io::Result<DiskSpace> {
         id: stat.f_fsid,
         bytes: stat.f_blocks * stat.f_frsize,
         bytes_available: stat.f_bavail * stat.f_frsize,
-        // A filesystem that has no bound says that it has none at all.
+        // A filesystem without an inode limit reports zero inodes.
         files_available: if stat.f_files == 0 { u64::MAX } else { stat.f_favail },
     })
 }
 
-/// Has a signal end the process after so many seconds, whatever its threads wait for.
+/// Schedules SIGALRM to kill the process after `seconds`, even if its threads are blocked.
 pub(in crate::io) fn end_within(seconds: u32) {
-    // SAFETY: the call takes and gives plain numbers.
+    // SAFETY: the call takes no pointers.
     unsafe { libc::alarm(seconds) };
 }
 
-/// The event counter that signals ask to stop with; -1 before [`catch_termination`].
+/// The eventfd that the termination signal handler writes to, or -1 before [`catch_termination`] is called.
 static TERMINATION: AtomicI32 = AtomicI32::new(-1);
 
 extern "C" fn on_termination(_signal: libc::c_int) {
     signal_raw(TERMINATION.load(Ordering::Relaxed));
 }
 
-/// From here on SIGTERM, SIGINT and SIGHUP do not end the process but signal the event counter that is returned; the
-/// same one at each call. A second SIGINT ends the process.
+/// Installs handlers so that SIGTERM, SIGINT and SIGHUP signal the returned eventfd instead of killing the process.
+/// Every call returns the same eventfd. A second SIGINT kills the process.
 pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
     if TERMINATION.load(Ordering::Acquire) < 0 {
         let event = eventfd()?.into_raw_fd();
         if TERMINATION.compare_exchange(-1, event, Ordering::AcqRel, Ordering::Acquire).is_err() {
-            // SAFETY: another thread was first; this descriptor is ours alone.
+            // SAFETY: another thread won the race, so this descriptor was never shared.
             drop(unsafe { OwnedFd::from_raw_fd(event) });
         }
         handle(libc::SIGTERM, libc::SA_RESTART)?;
         handle(libc::SIGINT, libc::SA_RESTART | libc::SA_RESETHAND)?;
-        // Who starts it with nohup wants it to outlive the terminal.
+        // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
         if !is_ignored(libc::SIGHUP)? {
             handle(libc::SIGHUP, libc::SA_RESTART)?;
         }
@@ -220,7 +220,7 @@ pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
 }
 
 fn is_ignored(signal: libc::c_int) -> io::Result<bool> {
-    // SAFETY: the call only writes the present action, for which there is room.
+    // SAFETY: the call only writes the current action to `action`, which is valid for that write.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         check(libc::sigaction(signal, std::ptr::null(), &raw mut action))?;
@@ -239,8 +239,8 @@ fn handle(signal: libc::c_int, flags: libc::c_int) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `start` with the signals that we catch blocked, so that the threads it makes inherit that: a handler
-/// on a core's thread would only cost it an interrupted system call.
+/// Runs `start` with the termination signals blocked, so that the threads it spawns inherit the mask. This keeps signal
+/// handlers from interrupting system calls on core threads.
 pub(in crate::io) fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     // SAFETY: the sets are valid for the calls; an empty set is a valid starting point.
     let previous = unsafe {

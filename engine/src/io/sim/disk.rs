@@ -1,9 +1,10 @@
-//! One node's disk: what is on the medium, and what the process sees, until a flush makes them one.
+//! A node's simulated disk. It tracks both the state that the process sees and the durable state; a flush makes them
+//! equal.
 //!
-//! Files are sparse pages that know which of their sectors the medium lacks (`pages.rs`). Changes of names are
-//! a list of operations that a directory flush moves to the medium; a rename is one of them, so it is atomic.
-//! Damage that the simulator does on purpose is a bit per sector: the ledger.
-//! This module knows neither time nor tasks; whoever calls it decides when an operation takes effect.
+//! Files consist of sparse pages that record their unflushed sectors. Directory changes are queued until the directory
+//! is flushed. A rename is a single change, so it is atomic. Injected corruption is recorded with one bit per sector.
+//!
+//! This module has no notion of time or tasks: the caller decides when an operation takes effect.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,7 @@ use super::random::Random;
 use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
 const ROOT: u64 = 0;
-/// Below so many files nothing is swept.
+/// Minimum number of inodes before unreferenced ones are garbage-collected.
 const SWEEP_SLACK: usize = 64;
 
 pub(super) type Inode = u64;
@@ -35,9 +36,10 @@ enum Kind {
 
 struct Node {
     kind: Kind,
-    /// The number of the filesystem that it is on.
+    /// Index of the filesystem that contains this inode.
     filesystem: usize,
-    /// Whether an open file holds the lock. Each open file has a clone, so its count tells what is open.
+    /// Whether the inode is locked (flock). Each open file holds a clone, so the reference count shows whether the
+    /// inode is open.
     lock: Rc<Cell<bool>>,
 }
 
@@ -47,7 +49,7 @@ impl Node {
     }
 }
 
-/// What files take, and may take, in bytes.
+/// Capacity and usage of a simulated filesystem, in bytes.
 struct Filesystem {
     capacity: u64,
     used: u64,
@@ -69,18 +71,18 @@ impl Change {
     }
 }
 
-/// A change of names that no directory flush has made durable, and when it was made.
+/// A directory change that is not yet durable, with its logical timestamp.
 struct Pending {
     made: u64,
     change: Change,
 }
 
-/// A range that the simulator damaged and that nothing has overwritten.
+/// A file range that the simulator corrupted and that has not been overwritten since.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// Where the file is now; `None` when it has been removed.
+    /// The file's current path, or `None` if it has been removed.
     pub path: Option<PathBuf>,
-    /// The damaged bytes, in whole sectors.
+    /// The corrupt byte range, aligned to sectors.
     pub range: Range<u64>,
 }
 
@@ -88,25 +90,25 @@ pub(super) struct Disk {
     nodes: BTreeMap<Inode, Node>,
     next: Inode,
     pending: Vec<Pending>,
-    /// Counts changes, to tell which came before a flush was asked for.
+    /// A logical clock that counts changes. It determines which changes precede a flush request.
     clock: u64,
-    /// The machine's own, and those that are mounted in its directories.
+    /// The root filesystem, followed by any mounted ones.
     filesystems: Vec<Filesystem>,
     sweep_at: usize,
     /// How long the removal of a file takes for each byte, in nanoseconds.
     pub(super) removal_ns: u64,
-    /// No operation ends before then.
+    /// Newly submitted operations do not complete before this time.
     pub(super) hangs_until: Instant,
-    /// How many operations there have been.
+    /// Number of disk operations submitted so far.
     pub(super) operations: u64,
-    /// Which of them fail, and with what.
+    /// Sequence numbers of the operations that are scheduled to fail, and the errno to return.
     pub(super) planned: Option<(Range<u64>, i32)>,
-    /// Paths whose names no longer change: what is tried has the error.
+    /// Paths at or below which every create, rename and remove fails, with the errno to return.
     pub(super) stuck: Vec<(PathBuf, i32)>,
-    /// Files that were damaged since somebody asked; what was damaged may have been written again.
+    /// Files corrupted since the test last collected this list. The corruption may since have been overwritten.
     pub(super) struck: Vec<Inode>,
     pub(super) random: Random,
-    /// Of the process that runs now, and the most that there were in its life.
+    /// Number of files that the current process has open. `max_open_files` is the peak.
     pub(super) open_files: Rc<Cell<usize>>,
     pub(super) most_open_files: usize,
 }
@@ -137,7 +139,7 @@ impl Disk {
         }
     }
 
-    /// What a flush that is asked for now must cover.
+    /// Returns the logical clock. A flush requested now must cover all changes up to this value.
     pub(super) fn clock(&self) -> u64 {
         self.clock
     }
@@ -147,35 +149,35 @@ impl Disk {
         self.clock
     }
 
-    /// How long the removal of the file takes.
+    /// Returns the extra time that removing the file takes, in nanoseconds.
     pub(super) fn removal_time(&self, path: &Path) -> u64 {
         let file = self.resolve(path).ok().filter(|inode| !self.is_directory(*inode));
         file.map_or(0, |inode| self.len(inode) * self.removal_ns)
     }
 
-    /// Mounts another filesystem of so many bytes at `path`, which is made.
+    /// Mounts a new filesystem of `capacity` bytes at `path`, creating the directory if necessary.
     pub(super) fn mount(&mut self, path: &Path, capacity: u64) {
         let mut above: Vec<&Path> = path.ancestors().collect();
         above.reverse();
         for dir in above.iter().skip(1) {
-            // It may be there.
+            // The directory may already exist.
             let _ = self.create_dir(dir);
         }
-        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("a directory"));
-        let inode = self.resolve(path).expect("it was just made");
-        assert!(self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()), "what is mounted hides nothing");
+        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("the mount point and its ancestors must be directories"));
+        let inode = self.resolve(path).expect("the mount point was just created");
+        assert!(self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()), "the mount point must be an empty directory");
         self.filesystems.push(Filesystem { capacity, used: 0 });
-        self.nodes.get_mut(&inode).expect("it was found").filesystem = self.filesystems.len() - 1;
+        self.nodes.get_mut(&inode).expect("the mount point's inode was just resolved").filesystem = self.filesystems.len() - 1;
     }
 
-    /// Bounds every filesystem.
+    /// Sets the capacity of every filesystem.
     pub(super) fn set_capacity(&mut self, bytes: u64) {
         self.filesystems.iter_mut().for_each(|filesystem| filesystem.capacity = bytes);
     }
 
-    /// Leaves every filesystem, or the one that holds `path`, no more room than `spare` bytes.
+    /// Resizes the filesystem that contains `path` (all filesystems if `None`) so that only `spare` bytes are free.
     pub(super) fn fill(&mut self, path: Option<&Path>, spare: u64) {
-        let only = path.map(|path| self.filesystem_of(self.resolve(path).expect("it is there")));
+        let only = path.map(|path| self.filesystem_of(self.resolve(path).expect("the path of the disk to fill must exist")));
         for (number, filesystem) in self.filesystems.iter_mut().enumerate() {
             if only.is_none_or(|only| only == number) {
                 filesystem.capacity = filesystem.used + spare;
@@ -187,14 +189,14 @@ impl Disk {
         self.nodes[&inode].filesystem
     }
 
-    /// Counts one more operation; the error that was planned for it.
+    /// Counts an operation and returns the errno scheduled for it, if any.
     pub(super) fn count_operation(&mut self) -> Option<i32> {
         let number = self.operations;
         self.operations += 1;
         self.planned.as_ref().filter(|(numbers, _)| numbers.contains(&number)).map(|(_, code)| *code)
     }
 
-    /// The error of a change of the name `path`, if it is stuck.
+    /// Returns the errno injected for creating, renaming or removing `path`, if any.
     pub(super) fn stuck(&self, path: &Path) -> Option<i32> {
         self.stuck.iter().find(|(stuck, _)| path.starts_with(stuck)).map(|(_, code)| *code)
     }
@@ -206,7 +208,7 @@ impl Disk {
         Ok(DiskSpace { id: number as u64, bytes: capacity, bytes_available, files_available: u64::MAX })
     }
 
-    // Names.
+    // Directory operations.
 
     fn directory(&self, inode: Inode) -> io::Result<&Directory> {
         match self.nodes.get(&inode).map(|node| &node.kind) {
@@ -264,7 +266,7 @@ impl Disk {
         matches!(self.nodes.get(&inode).map(|node| &node.kind), Some(Kind::Directory(_)))
     }
 
-    /// Opens or makes a file; the second value is its lock, shared by all who have it open.
+    /// Opens or creates a file. Returns its inode and its lock flag, which all open handles share.
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<(Inode, Rc<Cell<bool>>)> {
         let (parent, name) = self.parent(path)?;
         let inode = match (self.look_up(parent, &name), mode) {
@@ -332,7 +334,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes durable what had changed in the directory by `limit`.
+    /// Makes the directory's changes up to logical time `limit` durable.
     pub(super) fn sync_dir(&mut self, path: &Path, limit: u64) -> io::Result<()> {
         let directory = self.resolve(path)?;
         self.directory(directory)?;
@@ -367,7 +369,7 @@ impl Disk {
         }
     }
 
-    /// A directory that is gone for good has no names to change.
+    /// Applies `change` to the directory's durable entries. Does nothing if the directory no longer exists.
     fn medium_names(&mut self, directory: Inode, change: impl FnOnce(&mut BTreeMap<String, Inode>) -> Option<Inode>) {
         if let Some(Node { kind: Kind::Directory(directory), .. }) = self.nodes.get_mut(&directory) {
             change(&mut directory.medium);
@@ -381,7 +383,7 @@ impl Disk {
         }
     }
 
-    /// Forgets files that have no name, on the medium or off it, and that nobody has open.
+    /// Garbage-collects inodes that are not open and have no visible, pending or durable directory entry.
     fn sweep(&mut self) {
         let mut live = BTreeSet::from([ROOT]);
         for node in self.nodes.values() {
@@ -398,7 +400,7 @@ impl Disk {
         self.nodes.retain(|inode, node| live.contains(inode) || Rc::strong_count(&node.lock) > 1);
     }
 
-    // Content.
+    // File contents.
 
     fn file(&self, inode: Inode) -> &FileData {
         match self.nodes.get(&inode).map(|node| &node.kind) {
@@ -426,20 +428,20 @@ impl Disk {
         &mut self.filesystems[number]
     }
 
-    /// Whether `[.., end)` needs more space than the file's disk has.
+    /// Returns true if growing the file to `end` bytes would exceed its filesystem's capacity.
     pub(super) fn lacks_space(&self, inode: Inode, end: u64) -> bool {
         let more = end.next_multiple_of(PAGE as u64).saturating_sub(self.file(inode).allocated);
         let filesystem = &self.filesystems[self.filesystem_of(inode)];
         more > 0 && filesystem.used + more > filesystem.capacity
     }
 
-    /// Whether the file's disk has no room at all.
+    /// Returns true if the file's filesystem has no free space.
     pub(super) fn is_full(&self, inode: Inode) -> bool {
         let filesystem = &self.filesystems[self.filesystem_of(inode)];
         filesystem.used >= filesystem.capacity
     }
 
-    /// Whether any directory names it.
+    /// Returns true if any directory has an entry for `inode`.
     pub(super) fn has_name(&self, inode: Inode) -> bool {
         self.nodes.values().any(|node| match &node.kind {
             Kind::Directory(directory) => directory.entries.values().any(|named| *named == inode),
@@ -485,7 +487,7 @@ impl Disk {
         }
     }
 
-    /// As [`Disk::write`], but each sector lands or not.
+    /// Like [`Disk::write`], but writes only a random subset of the sectors.
     pub(super) fn write_torn(&mut self, inode: Inode, position: u64, bytes: &[u8]) {
         for (index, sector) in bytes.chunks(SECTOR).enumerate() {
             if self.random.coin() {
@@ -494,7 +496,7 @@ impl Disk {
         }
     }
 
-    /// The write is believed, but its bytes go nowhere: what was there stays, and is damage.
+    /// Simulates a lost write: the old contents remain and are recorded as corrupt.
     pub(super) fn lose_write(&mut self, inode: Inode, position: u64, len: usize, landing: Landing) {
         self.mark_damaged(inode, position..position + len as u64);
         self.extend_to(inode, position + len as u64);
@@ -503,7 +505,7 @@ impl Disk {
         }
     }
 
-    /// Puts bytes where they do not belong; the file's length stays.
+    /// Stores the bytes of a misdirected write and records them as corrupt. The file's length is unchanged.
     pub(super) fn misdirect(&mut self, inode: Inode, position: u64, bytes: &[u8]) {
         self.struck.push(inode);
         self.store(inode, position, bytes, Landing::Durable, true);
@@ -542,12 +544,12 @@ impl Disk {
         self.filesystem_mut(inode).used -= freed;
     }
 
-    /// Makes durable what was written by `limit`.
+    /// Makes the file's writes up to logical time `limit` durable.
     pub(super) fn sync(&mut self, inode: Inode, limit: u64) {
         let file = self.file_mut(inode);
         let pages = &mut file.pages;
         file.dirty.retain(|index| {
-            let page = pages.get_mut(index).expect("a dirty page exists");
+            let page = pages.get_mut(index).expect("every page in the dirty set must exist");
             if page.dirtied <= limit {
                 page.flush();
             }
@@ -556,15 +558,15 @@ impl Disk {
         file.commit_len();
     }
 
-    /// A flush that fails: of what it should have covered some is gone at once, some is gone at a power loss
-    /// whatever later flushes say, some is unharmed. Returns the number of pages that were lost.
+    /// Simulates a failed flush. Each page that it should have covered is either reverted immediately, lost at the next
+    /// power failure despite later flushes, or unaffected. Returns the number of pages lost.
     pub(super) fn fail_sync(&mut self, inode: Inode, limit: u64) -> u64 {
         let Disk { nodes, random, .. } = self;
         let Some(Kind::File(file)) = nodes.get_mut(&inode).map(|node| &mut node.kind) else { return 0 };
         let pages = &mut file.pages;
         let mut lost = 0;
         file.dirty.retain(|index| {
-            let page = pages.get_mut(index).expect("a dirty page exists");
+            let page = pages.get_mut(index).expect("every page in the dirty set must exist");
             if page.dirtied <= limit {
                 match random.below(3) {
                     0 => page.revert(page.dirty),
@@ -578,15 +580,15 @@ impl Disk {
         lost
     }
 
-    // Crashes and damage.
+    // Crashes and corruption.
 
-    /// The power fails: each unflushed sector, name and length is kept or lost by itself; all are lost if it is a
-    /// `total` loss. Whoever had files open is gone.
+    /// Simulates a power failure. Each unflushed sector, directory change and file length is independently kept or
+    /// lost; with `total`, all are lost. The process must already have exited.
     pub(super) fn lose_power(&mut self, total: bool, coverage: &mut Coverage) {
         self.lose_names(total, coverage);
         let Disk { nodes, random, filesystems, .. } = self;
         filesystems.iter_mut().for_each(|filesystem| filesystem.used = 0);
-        // In some crashes everything unflushed is lost, in some nothing, in most some.
+        // Some crashes lose all unflushed data and some lose none; most lose a part.
         let survival = if total { None } else { Some([0.0, 0.5, 0.5, 0.9, 1.0][random.below(5) as usize]) };
         for node in nodes.values_mut() {
             if let Kind::File(file) = &mut node.kind {
@@ -596,8 +598,8 @@ impl Disk {
         }
     }
 
-    /// The process that holds them is gone; each open file that is left of it has a lock that nobody else asks.
-    /// Nothing is open any more: the process has ended.
+    /// Releases all open files and locks after the process has exited. Leftover handles keep a stale lock flag that is
+    /// no longer consulted.
     pub(super) fn release_files(&mut self) {
         self.open_files = Rc::default();
         self.nodes.values_mut().for_each(|node| node.lock = Rc::default());
@@ -625,7 +627,7 @@ impl Disk {
         self.nodes.retain(|inode, _| live.contains(inode));
     }
 
-    /// Sets the directory and those below it to what the medium says; a file has one place only.
+    /// Recursively resets a directory to its durable entries, keeping each file in only one directory.
     fn restore_directory(&mut self, inode: Inode, live: &mut BTreeSet<Inode>) {
         live.insert(inode);
         let mut names = self.directory_mut(inode).medium.clone();
@@ -642,7 +644,8 @@ impl Disk {
         directory.medium = names;
     }
 
-    /// Flips one bit of an allocated page, at rest; the position of its sector.
+    /// Flips a random bit in a flushed page. Returns the position of the affected sector, or `None` if there is no such
+    /// page.
     pub(super) fn flip_bit(&mut self, inode: Inode) -> Option<u64> {
         let Disk { nodes, random, .. } = self;
         let Some(Kind::File(file)) = nodes.get_mut(&inode).map(|node| &mut node.kind) else { return None };
@@ -658,32 +661,34 @@ impl Disk {
         let index = clean[random.below(clean.len() as u64) as usize];
         let valid = (file.len - index * PAGE as u64).min(PAGE as u64);
         let byte = random.below(valid) as usize;
-        let page = file.pages.get_mut(&index).expect("chosen among the pages");
-        let content = page.current.as_mut().expect("chosen for its content");
+        let page = file.pages.get_mut(&index).expect("the chosen page must exist");
+        let content = page.current.as_mut().expect("the chosen page must have content");
         content[byte] ^= 1 << random.below(8);
         page.damage |= 1 << (byte / SECTOR);
         self.struck.push(inode);
         Some(index * PAGE as u64 + (byte / SECTOR * SECTOR) as u64)
     }
 
-    /// Whether these bytes cannot be read.
+    /// Returns true if the range contains an unreadable sector.
     pub(super) fn is_unreadable(&self, inode: Inode, position: u64, len: usize) -> bool {
         self.file(inode).is_unreadable(position, len)
     }
 
-    /// Whether these bytes cannot be written; if they can, they can be read from now on.
+    /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
+    /// rewrite would.
     pub(super) fn is_dead(&mut self, inode: Inode, position: u64, len: usize) -> bool {
         self.file_mut(inode).is_dead(position, len)
     }
 
-    /// Makes whole sectors unreadable: until they are written, or for good. They are damage.
+    /// Makes sectors unreadable, either permanently or until they are rewritten, and records them as corrupt.
     pub(super) fn make_unreadable(&mut self, inode: Inode, range: Range<u64>, for_good: bool) {
         self.mark_damaged(inode, range.clone());
         let sectors = range.start / SECTOR as u64..range.end.div_ceil(SECTOR as u64);
         self.file_mut(inode).unreadable.extend(sectors.map(|sector| (sector, for_good)));
     }
 
-    /// Up to eight sectors in a row, somewhere in what the file holds; where the first is.
+    /// Makes up to eight consecutive sectors at a random position in the file unreadable. Returns the position of the
+    /// first.
     pub(super) fn spoil_sectors(&mut self, inode: Inode) -> Option<u64> {
         let sectors = self.file(inode).medium_len.min(self.file(inode).len) / SECTOR as u64;
         if sectors == 0 {
@@ -696,31 +701,31 @@ impl Disk {
         Some(first * SECTOR as u64)
     }
 
-    /// Takes a file away, on the medium as well: what a repair of the file system may do.
+    /// Durably removes a file, as a filesystem repair might.
     pub(super) fn lose_file(&mut self, path: &Path) -> io::Result<()> {
         self.remove(path, false)?;
         self.sync_dir(path.parent().unwrap_or(Path::new("/")), u64::MAX)
     }
 
-    /// Puts a file on the medium, with all directories above it, instead of what is there.
+    /// Durably creates or replaces a file, including its parent directories.
     pub(super) fn put_file(&mut self, path: &Path, content: &[u8]) {
         let mut above: Vec<&Path> = path.ancestors().skip(1).collect();
         above.reverse();
         for dir in above.iter().skip(1) {
-            // It may be there.
+            // The directory may already exist.
             let _ = self.create_dir(dir);
         }
-        let (inode, _) = self.open(path, OpenMode::Create).expect("its directory was just made");
+        let (inode, _) = self.open(path, OpenMode::Create).expect("the file's parent directory was just created");
         self.truncate(inode, 0);
         let mut sectors = content.to_vec();
         sectors.resize(content.len().next_multiple_of(SECTOR), 0);
         self.write(inode, 0, &sectors, Landing::Durable);
         self.truncate(inode, content.len() as u64);
         self.sync(inode, u64::MAX);
-        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("a directory"));
+        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("the file's ancestors must be directories"));
     }
 
-    /// Cuts a file, on the medium as well.
+    /// Durably truncates a file to `len` bytes.
     pub(super) fn shorten_file(&mut self, path: &Path, len: u64) -> io::Result<()> {
         let inode = self.resolve(path)?;
         self.truncate(inode, len);
@@ -746,7 +751,7 @@ impl Disk {
         found
     }
 
-    /// Where a file is now.
+    /// Returns the file's current path, or `None` if it has been removed.
     pub(super) fn path_of(&self, inode: Inode) -> Option<PathBuf> {
         self.files().into_iter().find_map(|(found, path, _)| (found == inode).then_some(path))
     }
@@ -762,7 +767,7 @@ impl Disk {
         }
     }
 
-    /// The damaged ranges of a file that meet `range`, neighbours joined.
+    /// Returns the file's corrupt ranges that overlap `range`, with adjacent ranges merged.
     pub(super) fn damaged(&self, inode: Inode, range: Range<u64>) -> Vec<Range<u64>> {
         let mut found: Vec<Range<u64>> = Vec::new();
         let Some(Node { kind: Kind::File(file), .. }) = self.nodes.get(&inode) else { return found };
@@ -783,7 +788,7 @@ impl Disk {
         found
     }
 
-    /// All damage that is still there. Removed files that are still open have no path.
+    /// Returns all corrupt ranges on the disk. Files that are removed but still open have no path.
     pub(super) fn all_damage(&self) -> Vec<Damage> {
         let paths: BTreeMap<Inode, PathBuf> = self.files().into_iter().map(|(inode, path, _)| (inode, path)).collect();
         let of_file = |inode: &Inode| {

@@ -1,7 +1,7 @@
-//! The simulated machine room: tasks of all cores of all nodes, one virtual clock, one heap of events.
+//! The simulator's executor: the tasks of all nodes, one virtual clock and one event queue, run by a single thread.
 //!
-//! One thread runs it. While tasks are ready the next one is drawn from the seed and its poll costs a random
-//! moment; when none is, time jumps to the next event. Everything that happens is folded into the trace.
+//! While tasks are runnable, the next one is chosen from the seed, and polling it advances the clock by a small random
+//! amount. Otherwise the clock jumps to the next event. Every step is folded into the trace hash.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -28,7 +28,8 @@ use crate::io::ring::system;
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// What wakers, and drops on their way between cores, tell the executor. Locked, for a waker must be Send.
+/// Notifications to the executor from wakers and from dropped detached streams. Kept behind a mutex because wakers must
+/// be `Send`.
 #[derive(Default)]
 pub(super) struct Signals {
     ready: Vec<TaskKey>,
@@ -39,7 +40,7 @@ pub(super) struct Signals {
 pub(super) type SharedSignals = Arc<Mutex<Signals>>;
 
 pub(super) fn lock(signals: &SharedSignals) -> MutexGuard<'_, Signals> {
-    signals.lock().expect("no holder of the signals' lock panics")
+    signals.lock().expect("the signals mutex must not be poisoned")
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +70,7 @@ impl Wake for TaskWaker {
 struct Running {
     node: usize,
     is_main: bool,
-    /// Away while it is polled.
+    /// The task's future, or `None` while it is being polled.
     future: Option<Task>,
     signal: Arc<TaskWaker>,
     waker: Waker,
@@ -87,7 +88,7 @@ struct Tasks {
     free: Vec<u32>,
 }
 
-/// What happens at a point of time.
+/// An event scheduled for a point in virtual time.
 pub(super) enum Event {
     Timer(Sender<()>),
     Disk(u64),
@@ -123,7 +124,7 @@ impl Ord for Scheduled {
     }
 }
 
-/// A machine: its process, if one runs, and its disk, which stays.
+/// The state of a simulated machine and of its process, if one is running.
 pub(super) struct Machine {
     pub(super) incarnation: u32,
     pub(super) cores: usize,
@@ -131,31 +132,31 @@ pub(super) struct Machine {
     mains_left: usize,
     pub(super) terminating: bool,
     pub(super) termination: Vec<Sender<()>>,
-    /// While it is paused: the tasks that would run.
+    /// Whether the process is suspended. Tasks that become runnable meanwhile wait in `parked`.
     paused: bool,
     parked: Vec<TaskKey>,
-    /// What the wall clock shows beyond virtual time, in milliseconds.
+    /// Offset of the machine's wall clock from virtual time, in milliseconds.
     pub(super) clock_offset_ms: i64,
     pub(super) random: Random,
 }
 
-/// Who looks at the world between two steps.
+/// A test callback that runs periodically between simulation steps.
 pub(super) struct Watcher {
     pub(super) every: u64,
     pub(super) look: Box<dyn Fn(Instant)>,
 }
 
-/// Everything that the handles share.
+/// The simulator's state, shared by all I/O handles.
 pub(super) struct Sim {
     pub(super) seed: u64,
     now: Cell<u64>,
     sequence: Cell<u64>,
     steps: Cell<u64>,
     trace: Cell<u64>,
-    /// What the task that is polled says that it has done in this poll, and the most that one has.
+    /// Work reported during the current task poll, in cost units. `max_poll_cost` is the maximum over all polls.
     turn: Cell<usize>,
     longest_turn: Cell<usize>,
-    /// The machine whose polls are timed, and the processor time of the longest of them, in nanoseconds.
+    /// The node whose task polls are timed. `max_poll_ns` is the CPU time of its longest poll.
     timed: Cell<Option<usize>>,
     longest_poll_ns: Cell<u64>,
     events: RefCell<BinaryHeap<Reverse<Scheduled>>>,
@@ -172,11 +173,11 @@ pub(super) struct Sim {
     pub(super) next_operation: Cell<u64>,
     mischief_scheduled: Cell<bool>,
     pub(super) watcher: RefCell<Option<Watcher>>,
-    /// When it looks next.
+    /// The virtual time at which the watcher runs next.
     look_at: Cell<u64>,
 }
 
-/// 2026-01-01T00:00:00Z in milliseconds: where wall clocks begin.
+/// The initial value of simulated wall clocks: 2026-01-01T00:00:00Z, in milliseconds.
 pub(super) const WALL_CLOCK_ORIGIN_MS: i64 = 1_767_225_600_000;
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
@@ -214,7 +215,7 @@ impl Sim {
         self.now.get()
     }
 
-    /// Lets the watcher look, if it is time.
+    /// Runs the watcher's callback if it is due.
     pub(super) fn look(&self) {
         if self.now() >= self.look_at.get()
             && let Some(watcher) = &*self.watcher.borrow()
@@ -250,7 +251,7 @@ impl Sim {
         self.longest_poll_ns.get()
     }
 
-    /// Folds one happening into the trace.
+    /// Folds an event into the trace hash.
     pub(super) fn note(&self, kind: u64, a: u64, b: u64) {
         let mut hash = self.trace.get();
         for word in [self.now.get(), kind, a, b] {
@@ -298,12 +299,12 @@ impl Sim {
         machines[node].running && machines[node].incarnation == incarnation
     }
 
-    /// Begins a process; its incarnation. `mains` are the tasks whose end is the process's end.
+    /// Starts a process and returns its incarnation number. The process exits once `mains` main tasks have finished.
     pub(super) fn begin(&self, node: usize, cores: usize, mains: usize) -> u32 {
         self.start_mischief();
         let mut machines = self.machines.borrow_mut();
         let machine = &mut machines[node];
-        assert!(!machine.running, "node {node} runs already");
+        assert!(!machine.running, "node {node} is already running");
         machine.incarnation += 1;
         machine.cores = cores;
         machine.running = true;
@@ -316,7 +317,7 @@ impl Sim {
     }
 
     pub(super) fn spawn(&self, node: usize, incarnation: u32, is_main: bool, future: Task) {
-        // A task of a process that is being torn down goes with it.
+        // Discard tasks spawned by a process that is being torn down.
         if !self.is_alive(node, incarnation) {
             return;
         }
@@ -333,8 +334,8 @@ impl Sim {
         lock(&self.signals).ready.push(key);
     }
 
-    /// Does one thing: fires an event that is due, or polls a task, or moves time to the next event if that
-    /// is no later than `limit`. False if there was nothing to do.
+    /// Runs one step: fires a due event, polls a task, or advances to the next event if that is no later than `limit`.
+    /// Returns false if there was nothing to do.
     pub(super) fn step(self: &Rc<Self>, limit: u64) -> bool {
         self.steps.set(self.steps.get() + 1);
         if let Some(event) = self.pop_event(self.now.get()) {
@@ -352,7 +353,7 @@ impl Sim {
         true
     }
 
-    /// Lets time pass to `at` if nothing is due before.
+    /// Advances the clock to `at`. No event may be due earlier.
     pub(super) fn idle_until(&self, at: u64) {
         self.now.set(self.now.get().max(at));
     }
@@ -408,7 +409,7 @@ impl Sim {
         }
         let mut tasks = self.tasks.borrow_mut();
         let slot = &mut tasks.slots[key.slot as usize];
-        let task = slot.task.as_mut().expect("only its own end frees the slot of a task that is polled");
+        let task = slot.task.as_mut().expect("a task's slot must not be freed while the task is being polled");
         task.future = Some(future);
     }
 
@@ -448,7 +449,7 @@ impl Sim {
         }
     }
 
-    /// Ends the node's process: by itself (`None`) or by a crash. Its disk stays.
+    /// Terminates the node's process, normally if `crash` is `None`. The disk is kept.
     pub(super) fn end_process(&self, node: usize, crash: Option<CrashKind>) {
         {
             let mut machines = self.machines.borrow_mut();
@@ -484,7 +485,7 @@ impl Sim {
                 }
             }
         }
-        // Outside of the borrow: a dropped future closes files and wakes others.
+        // Drop outside the borrow, because dropping a future closes files and wakes other tasks.
         drop(dropped);
     }
 
@@ -517,7 +518,7 @@ impl Sim {
         }
     }
 
-    /// Stops the process's tasks, and only them, for a while: as by SIGSTOP and SIGCONT.
+    /// Suspends the process's tasks, but not its I/O, for `duration` nanoseconds, like SIGSTOP and SIGCONT.
     pub(super) fn pause(&self, node: usize, duration: u64) {
         let machine = &mut self.machines.borrow_mut()[node];
         if machine.running && !std::mem::replace(&mut machine.paused, true) {
@@ -534,7 +535,7 @@ impl Sim {
         }
     }
 
-    /// Looks at the periodic fault classes, if any is on, now and then.
+    /// Schedules the next round of periodic faults, if any periodic fault class is enabled.
     pub(super) fn start_mischief(&self) {
         let faults = self.faults.borrow();
         let any = faults.bit_flip + faults.unreadable + faults.partition + faults.clock_jump > 0.0;
@@ -618,20 +619,20 @@ impl Sim {
         self.order.borrow_mut().below(50_000)
     }
 
-    /// Drops all that could hold handles: they hold the simulation in turn.
+    /// Drops all tasks, events and operations, to break their reference cycles with the simulator.
     pub(super) fn tear_down(&self) {
         let nodes = self.machines.borrow().len();
         for node in 0..nodes {
             self.end_process(node, None);
         }
-        // Outside of the borrows, for what is dropped may look at them.
+        // Drop outside the borrows, because destructors may access these fields.
         let events = std::mem::take(&mut *self.events.borrow_mut());
         let operations = std::mem::take(&mut *self.operations.borrow_mut());
         drop((events, operations));
     }
 }
 
-/// A file that is not empty and may be damaged.
+/// Picks a random non-empty file that the fault configuration allows to be corrupted.
 fn some_file(disk: &mut Disk, faults: &Faults) -> Option<Inode> {
     let files: Vec<_> = disk.files().into_iter().filter(|(_, path, len)| *len > 0 && faults.may_damage(path)).collect();
     if files.is_empty() {

@@ -1,7 +1,7 @@
-//! What may go wrong, how often, and how often it did.
+//! The simulator's fault classes, their probabilities, and counters of injected faults.
 //!
-//! Each class is a probability of its own, so that a seed can switch classes on and off (swarm testing): a
-//! run in which everything fails hides the bugs that need one fault and quiet around it.
+//! Each class has its own probability, so that a seed can enable a subset of the classes (swarm testing). A run with
+//! every fault enabled would hide bugs that need one fault in an otherwise healthy system.
 
 use std::fmt;
 use std::path::Path;
@@ -10,73 +10,73 @@ use std::time::Duration;
 
 use super::random::Random;
 
-/// Which paths may be damaged at rest or by lost and misdirected writes.
+/// Selects the files that may be corrupted, either at rest or by lost and misdirected writes.
 pub type PathFilter = Rc<dyn Fn(&Path) -> bool>;
 
-/// Probabilities of the fault classes; per operation unless said otherwise. All are in `0.0..=1.0`.
+/// The probability of each fault class, in `0.0..=1.0`. Probabilities are per operation unless stated otherwise.
 #[derive(Clone)]
 pub struct Faults {
-    /// A disk read returns fewer blocks than asked for (never none).
+    /// Probability that a disk read returns fewer blocks than requested (at least one).
     pub short_read: f64,
-    /// A disk write takes fewer bytes than given: whole sectors, never none.
+    /// Probability that a disk write stores fewer sectors than requested (at least one).
     pub short_write: f64,
-    /// A disk operation ends with EINTR or EAGAIN and has done nothing.
+    /// Probability that a disk operation fails with EINTR or EAGAIN, with no effect.
     pub transient: f64,
-    /// A read fails with EIO.
+    /// Probability that a read fails with EIO.
     pub read_error: f64,
-    /// A write fails with EIO; any part of it may have landed.
+    /// Probability that a write fails with EIO. Any part of the data may still be written.
     pub write_error: f64,
-    /// A flush fails with EIO; unsynced writes of the file may be gone, though a later flush succeeds.
+    /// Probability that a flush fails with EIO. The file's unflushed writes may be lost even if a later flush succeeds.
     pub sync_error: f64,
-    /// A write or flush ends with ECANCELED and has done nothing.
+    /// Probability that a write or flush fails with ECANCELED, with no effect.
     pub canceled: f64,
-    /// A write or allocation that grows a file, a new name or a renaming fails with ENOSPC (besides the disk's real
-    /// bound).
+    /// Probability that growing, creating or renaming a file fails with ENOSPC even though the disk has space.
     pub no_space: f64,
-    /// An operation that needs a descriptor (an open, the listing or the flush of a directory) fails with EMFILE or
-    /// ENFILE.
+    /// Probability that opening a file, or listing or flushing a directory, fails with EMFILE or ENFILE.
     pub no_descriptors: f64,
-    /// An operation ends with ENOMEM and has done nothing. Flushes and durable writes do not: after such an error
-    /// of theirs nobody knows what is on the medium, so they are for [`super::World::fail_operations`].
+    /// Probability that an operation fails with ENOMEM, with no effect. Flushes are exempt, because the durable state
+    /// would be unknown afterwards; use [`super::World::fail_operations`] for those.
     pub no_memory: f64,
-    /// A few sectors cannot be read any more; until they are written, or for good. Per node and
-    /// [`Faults::MISCHIEF_INTERVAL`].
+    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that a few sectors become unreadable, either
+    /// permanently or until rewritten.
     pub unreadable: f64,
-    /// A disk operation takes 20 to 1000 times as long as usual.
+    /// Probability that a disk operation takes 20 to 1000 times as long as usual.
     pub slow_disk: f64,
-    /// A disk operation stalls for 1 to 10 s.
+    /// Probability that a disk operation stalls for 1 to 10 s.
     pub stall: f64,
-    /// A write is acknowledged and flushed but never reaches the medium.
+    /// Probability that a write and its flush succeed without the data being stored.
     pub lost_write: f64,
-    /// A write goes to another block of the same or another file.
+    /// Probability that a write goes to the wrong block, in the same or another file.
     pub misdirected_write: f64,
-    /// A bit flips at rest; per node and [`Faults::MISCHIEF_INTERVAL`].
+    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that a stored bit flips.
     pub bit_flip: f64,
-    /// What may be damaged; `None` is everything.
+    /// Restricts corruption to matching files. `None` allows all files.
     pub damage_filter: Option<PathFilter>,
-    /// A network write or read moves only a part of what it could; and how often a chunk is cut in two.
+    /// Probability that a network read or write is partial, and that a chunk is split in transit.
     pub chunking: f64,
-    /// A network delivery takes up to [`Faults::network_delay_max`] instead of a fraction of a millisecond.
+    /// Probability that a network delivery takes up to [`Faults::network_delay_max`] instead of under a millisecond.
     pub network_delay: f64,
-    /// The longest ordinary network delay.
+    /// The maximum latency that the `network_delay` fault injects.
     pub network_delay_max: Duration,
-    /// A connection is reset at a write.
+    /// Probability that a write resets its connection.
     pub reset: f64,
-    /// An accept fails (ECONNABORTED or EMFILE).
+    /// Probability that an accept fails with ECONNABORTED or EMFILE.
     pub accept_error: f64,
-    /// A pair of nodes is parted, one way or both; per [`Faults::MISCHIEF_INTERVAL`]. It heals by itself.
+    /// Probability, per [`Faults::PERIODIC_FAULT_INTERVAL`], of a temporary one-way or two-way network partition
+    /// between two nodes.
     pub partition: f64,
-    /// A node's wall clock jumps, by up to a year either way; per node and [`Faults::MISCHIEF_INTERVAL`].
+    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that the wall clock jumps by up to a year in
+    /// either direction.
     pub clock_jump: f64,
-    /// A message between cores is late (up to 1 ms).
+    /// Probability that an inter-core message is delayed by up to 1 ms.
     pub slow_mail: f64,
 }
 
 impl Faults {
-    /// The mean time between two looks at the periodic classes.
+    /// The mean interval between opportunities for periodic faults, such as bit flips and network partitions.
     pub(crate) const MISCHIEF_INTERVAL: Duration = Duration::from_millis(250);
 
-    /// Nothing goes wrong; only order and latency are drawn from the seed.
+    /// Returns a configuration without faults. Scheduling order and latency still vary with the seed.
     pub fn none() -> Faults {
         Faults {
             short_read: 0.0,
@@ -107,9 +107,11 @@ impl Faults {
         }
     }
 
-    /// Switches each class on for about half of the seeds, at a rate drawn from the seed.
-    /// `damage` allows the classes that the ledger excuses: lost and misdirected writes, flips. Lacks of descriptors and
-    /// of memory and lasting EIO are for the caller to add.
+    /// Returns a random configuration in which each class is enabled for about half of all seeds, at a rate derived
+    /// from the seed.
+    ///
+    /// `corruption` permits lost writes, misdirected writes and bit flips. Descriptor exhaustion, memory exhaustion and
+    /// unreadable sectors are left for the caller to enable.
     pub fn swarm(seed: u64, damage: bool) -> Faults {
         let mut random = Random::stream(seed, 0x5357_4152_4d21);
         let network_delay_max = Duration::from_millis(1 + random.below(200));
@@ -158,10 +160,10 @@ impl Faults {
     }
 }
 
-/// A class of faults, as counted.
+/// A kind of injected fault, for coverage counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
-#[allow(missing_docs)] // named as the fields of `Faults`, or by themselves
+#[allow(missing_docs)] // The variants mirror the fields of `Faults` or are self-explanatory.
 pub enum FaultClass {
     ShortRead,
     ShortWrite,

@@ -1,4 +1,4 @@
-//! Files of a simulated process: operations that take time, fail, and go on when nobody waits for them.
+//! Simulated file operations. They take time, can fail, and continue even if their future is dropped.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,17 +19,17 @@ use crate::io::fault::of_flush;
 use crate::io::local::{Sender, oneshot};
 use crate::io::{DirEntry, DiskSpace, OpenMode};
 
-/// An open file; what is in flight on it keeps it, and so its lock.
+/// An open file. Operations in flight keep the file open and its lock held.
 pub(super) struct OpenFile {
     inode: Inode,
     writable: bool,
-    /// Shared by all open files of the inode: whether one holds the lock.
+    /// Whether the inode is locked. Shared by all open files of the inode.
     lock: Rc<Cell<bool>>,
     holds_lock: Cell<bool>,
     _open: Open,
 }
 
-/// One more of a process's open files, as long as it lives.
+/// A guard that counts towards the process's number of open files until it is dropped.
 struct Open(Rc<Cell<usize>>);
 
 impl Open {
@@ -75,7 +75,7 @@ pub(super) enum NameAction {
 pub(super) struct DiskOperation {
     node: usize,
     on: Target,
-    /// The error that it is to have, if its kind can have it.
+    /// The errno scheduled for this operation. Ignored if the operation cannot fail that way.
     planned: Option<i32>,
 }
 
@@ -84,8 +84,8 @@ enum Target {
     Names(NameAction),
 }
 
-/// The files of a process that has ended that operations in flight keep open, and nothing else of the process does: what the
-/// process's memory still names was closed with it.
+/// The files of an exited process that are kept open by operations still in flight. All other handles count as closed
+/// at exit.
 #[derive(Default)]
 struct Survivors(BTreeMap<*const OpenFile, Rc<OpenFile>>);
 
@@ -125,13 +125,13 @@ impl SimFile {
         }
     }
 
-    /// One read into the whole length of `buffer`, as the kernel may answer it.
+    /// Performs a single read into `buffer`. Like the system call, it may be short or interrupted.
     pub(crate) async fn read_once(&self, position: u64, buffer: Buffer) -> (io::Result<usize>, Buffer) {
         assert_direct(position, buffer.as_ptr(), buffer.len());
         self.ask(|done| Action::Read { position, buffer, done }).await
     }
 
-    /// One write, as the kernel may answer it; with `durable`, as by RWF_DSYNC.
+    /// Performs a single write, which may be short or interrupted. `durable` simulates RWF_DSYNC.
     pub(crate) async fn write_once(&self, position: u64, bytes: Bytes, durable: bool) -> io::Result<usize> {
         assert_direct(position, bytes.as_ptr(), bytes.len());
         if !self.file.writable {
@@ -169,7 +169,7 @@ impl SimFile {
         Ok(self.io.sim.disks.borrow()[self.io.node].len(self.file.inode))
     }
 
-    /// See [`crate::io::File::modified_s`]. The simulated disk keeps no times: it was just now.
+    /// See [`crate::io::File::modified_s`]. The simulated disk stores no timestamps, so this returns the current time.
     pub(crate) async fn modified_ms(&self) -> io::Result<i64> {
         self.io.check_alive().await;
         Ok(self.io.wall_clock_ms())
@@ -191,11 +191,12 @@ impl SimFile {
     }
 }
 
-/// What the kernel answers with EINVAL is a bug of ours.
+/// Asserts the alignment that direct I/O requires. A violation, which the kernel would reject with EINVAL, is a bug in
+/// the caller.
 fn assert_direct(position: u64, memory: *const u8, len: usize) {
-    assert_eq!(position % BLOCK as u64, 0, "direct I/O starts at a block");
-    assert_eq!(memory as usize % BLOCK, 0, "direct I/O needs aligned memory");
-    assert_eq!(len % BLOCK, 0, "direct I/O moves whole blocks");
+    assert_eq!(position % BLOCK as u64, 0, "direct I/O requires a block-aligned position");
+    assert_eq!(memory as usize % BLOCK, 0, "direct I/O requires block-aligned memory");
+    assert_eq!(len % BLOCK, 0, "direct I/O requires a length in whole blocks");
 }
 
 impl SimIo {
@@ -253,7 +254,7 @@ impl SimIo {
     }
 }
 
-/// What the faults make of one operation.
+/// Whether fault injection lets an operation proceed or fails it with an errno.
 enum Verdict {
     Proceed,
     Fail(i32),
@@ -301,7 +302,7 @@ impl Sim {
     }
 
     pub(super) fn complete_disk(&self, id: u64) {
-        // A crash may have settled it already.
+        // A crash may already have removed the operation.
         let Some(operation) = self.operations.borrow_mut().remove(&id) else { return };
         let DiskOperation { node, on, planned } = operation;
         self.note(9, id, node as u64);
@@ -320,7 +321,7 @@ impl Sim {
         let faults = self.faults.borrow();
         let mut disks = self.disks.borrow_mut();
         let disk = &mut disks[node];
-        // Each answer is sent after the borrows' end: it may drop what is waiting for it.
+        // Release the borrows before sending a result, because sending may run destructors.
         match action {
             Action::Read { position, mut buffer, done } => {
                 let result = match planned {
@@ -348,7 +349,7 @@ impl Sim {
             }
             Action::Allocate { end, done } => {
                 let memory = self.refuse_briefly(&faults, &mut disk.random);
-                // As XFS does, also for what the file has already.
+                // Like XFS, fail on a full disk even if the range is already allocated.
                 let refused = disk.is_full(file.inode) || disk.lacks_space(file.inode, end);
                 let space = memory.and_then(|()| self.refuse_space(&faults, disk, file, end, refused));
                 let result = match planned {
@@ -400,7 +401,7 @@ impl Sim {
         }
     }
 
-    /// The error, if the faults want one; the action then does nothing.
+    /// Returns the errno to inject into a directory operation, if any. A failed operation has no effect.
     fn refuse_name_action(&self, disk: &mut Disk, action: &NameAction) -> Option<i32> {
         let stuck = match action {
             NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. }
@@ -419,7 +420,7 @@ impl Sim {
             return stuck;
         }
         let faults = self.faults.borrow();
-        // A name that is there already has its place.
+        // An existing directory entry needs no new space.
         let is_new = |path: &Path| if disk.resolve(path).is_err() { faults.no_space } else { 0.0 };
         let new_name = match action {
             NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. } => is_new(path),
@@ -449,7 +450,7 @@ impl Sim {
         Some(code)
     }
 
-    /// What has done nothing, and may succeed at once or when there is memory.
+    /// Randomly injects EINTR, EAGAIN or ENOMEM: errors that have no effect and can be retried.
     fn refuse_briefly(&self, faults: &Faults, random: &mut Random) -> io::Result<()> {
         if random.chance(faults.transient) {
             self.count(FaultClass::Transient);
@@ -466,7 +467,7 @@ impl Sim {
         Ok(())
     }
 
-    /// The faults that all operations share; `broken` is the probability of EIO.
+    /// Draws the faults common to reads, writes and flushes. `eio` is the probability of EIO.
     fn judge(&self, faults: &Faults, random: &mut Random, broken: f64, class: FaultClass, canceled: f64) -> Verdict {
         if random.chance(faults.transient) {
             self.count(FaultClass::Transient);
@@ -565,7 +566,8 @@ impl Sim {
         Ok(bytes.len())
     }
 
-    /// Writes to another place that may be damaged and that holds all of the bytes; else writes as asked.
+    /// Redirects a write to a random position in a corruptible file that is large enough. Writes normally if there is
+    /// none.
     fn misdirect(
         &self,
         faults: &Faults,
@@ -595,7 +597,7 @@ impl Sim {
     fn sync(&self, faults: &Faults, disk: &mut Disk, file: &OpenFile, limit: u64) -> io::Result<()> {
         match self.judge(faults, &mut disk.random, faults.sync_error, FaultClass::SyncError, faults.canceled) {
             Verdict::Fail(CODE_EIO) => Err(self.fail_sync(disk, file, limit, CODE_EIO)),
-            // An fdatasync is not interrupted: what it may answer instead is that it was cancelled.
+            // fdatasync can be cancelled but is never interrupted.
             Verdict::Fail(libc::EINTR | libc::EAGAIN) | Verdict::Proceed => {
                 disk.sync(file.inode, limit);
                 Ok(())
@@ -604,7 +606,7 @@ impl Sim {
         }
     }
 
-    /// A flush that fails: with EIO some of what it should have covered is lost.
+    /// Fails a flush with errno `code`. With EIO, some of the unflushed data is lost.
     fn fail_sync(&self, disk: &mut Disk, file: &OpenFile, limit: u64, code: i32) -> io::Error {
         if code == CODE_EIO {
             let lost = disk.fail_sync(file.inode, limit);
@@ -613,7 +615,8 @@ impl Sim {
         os_error(code)
     }
 
-    /// What becomes of the operations that a process leaves behind.
+    /// Completes, tears or discards the operations that were in flight when a process exited, then applies any power
+    /// loss.
     pub(super) fn settle_operations(&self, node: usize, crash: Option<CrashKind>) {
         let operations = std::mem::take(&mut *self.operations.borrow_mut());
         let (left, others): (Vec<_>, Vec<_>) =
@@ -625,14 +628,14 @@ impl Sim {
             let coin = self.disks.borrow_mut()[node].random.coin();
             let goes_on = crash.is_none() || (crash == Some(CrashKind::Kill) && coin);
             match operation.on {
-                // The kernel goes on with what it has, and closes the file only then.
+                // The kernel finishes submitted operations before it closes the file.
                 Target::File(file, action) if goes_on => {
                     self.coverage.borrow_mut().add(FaultClass::KillInFlight, u64::from(crash.is_some()));
                     let file = survivors.adopt(&file, &self.disks.borrow()[node]);
                     let on = Target::File(file, action);
                     self.operations.borrow_mut().insert(id, DiskOperation { node, on, planned: None });
                 }
-                // A process is not gone before its last system call is over.
+                // A process does not exit until its last system call has returned.
                 Target::Names(action) if goes_on => self.complete_name_action(node, action, None),
                 Target::File(file, Action::Write { position, bytes, .. }) => {
                     self.cut_short(node, &file, position, &bytes)
@@ -651,7 +654,7 @@ impl Sim {
         }
     }
 
-    /// A write that is over before it was whole: some of its sectors land, or none.
+    /// Simulates a write interrupted by a crash: a random subset of its sectors, possibly none, is written.
     fn cut_short(&self, node: usize, file: &OpenFile, position: u64, bytes: &[u8]) {
         let disk = &mut self.disks.borrow_mut()[node];
         if !disk.lacks_space(file.inode, position + bytes.len() as u64) && disk.random.coin() {
@@ -660,12 +663,12 @@ impl Sim {
     }
 }
 
-/// The code of an operation that was interrupted.
+/// Picks EINTR or EAGAIN as the errno of an interrupted operation.
 fn interruption(faults: &Faults, random: &mut Random) -> i32 {
     if faults.transient > 0.0 && random.coin() { libc::EINTR } else { libc::EAGAIN }
 }
 
-/// Whether the operation can fail in this way at all.
+/// Returns true if the operation is of a kind that can fail with errno `code`.
 fn can_fail(disk: &Disk, on: &Target, code: i32) -> bool {
     match (code, on) {
         (libc::ENOSPC | libc::EDQUOT, Target::File(file, action)) => match action {
@@ -686,7 +689,7 @@ fn can_fail(disk: &Disk, on: &Target, code: i32) -> bool {
     }
 }
 
-/// A write that fails: with EIO some of it may have landed.
+/// Fails a write with errno `code`. With EIO, some of its sectors may still be written.
 fn fail_write(disk: &mut Disk, file: &OpenFile, position: u64, bytes: &[u8], code: i32) -> io::Error {
     if code == CODE_EIO && !disk.lacks_space(file.inode, position + bytes.len() as u64) {
         disk.write_torn(file.inode, position, bytes);

@@ -1,10 +1,11 @@
-//! The simulated world behind [`crate::io::Io`]: seeded, single-threaded, with a clock of its own.
+//! The deterministic simulation backend of [`crate::io::Io`]: seeded, single-threaded, with a virtual clock.
 //!
-//! A [`World`] holds nodes: each a machine with a disk that stays, an address, and at most one process of
-//! some cores. It runs their tasks, lets their operations take time and fail, and crashes them when asked.
-//! The invariant: a seed and a program give one history, whose hash is [`World::trace_hash`].
-//! It does not know what its nodes do; what a run should have shown is for a test's judge, to whom
-//! [`World::damage`] tells which bytes the simulator itself has spoilt.
+//! A [`World`] contains nodes. Each node is a machine with a persistent disk, an IP address and at most one multi-core
+//! process. The world runs their tasks, adds latency and faults to their operations, and crashes them on request.
+//! Checking the outcome is up to the test, which can learn from [`World::corruption`] which bytes the simulator
+//! corrupted.
+//!
+//! Invariant: the same seed and program always produce the same history, and so the same [`World::trace_hash`].
 
 mod disk;
 mod executor;
@@ -40,37 +41,36 @@ use super::{Class, Instant, Io};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub usize);
 
-/// How a process ends against its will.
+/// The ways in which a simulated process can crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashKind {
-    /// As by kill -9: the operating system goes on. What it had accepted stays; what was in flight lands,
-    /// now or later, whole, in part or not at all.
+    /// Like `kill -9`: the OS keeps running, so completed writes survive. Writes in flight are applied fully, partly or
+    /// not at all, possibly later.
     Kill,
-    /// As by a pulled plug: what no flush has covered may be lost, by sector, in any order.
+    /// A power failure: any subset of the unflushed sectors may be lost.
     PowerLoss,
-    /// As by a pulled plug, and nothing that no flush has covered is kept: the worst that a power loss may do to who
-    /// forgot a flush.
+    /// A power failure that loses all unflushed data: the worst case for code that omits a flush.
     TotalPowerLoss,
 }
 
-/// The longest that [`World::block_on`] waits, in virtual time.
+/// The timeout of [`World::block_on`], in virtual time.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
-/// A simulated world. Dropping it ends all of its processes.
+/// A simulated set of machines, disks and network links. Dropping it terminates all its processes.
 pub struct World(Rc<Sim>);
 
 impl World {
-    /// An empty world of this seed.
+    /// Creates a simulation with no nodes.
     pub fn new(seed: u64, faults: Faults) -> World {
         World(Rc::new(Sim::new(seed, faults)))
     }
 
-    /// The seed that it was made with.
+    /// Returns the seed of this simulation.
     pub fn seed(&self) -> u64 {
         self.0.seed
     }
 
-    /// A machine more, with an empty disk, on which nothing runs.
+    /// Adds a machine with an empty disk and no running process.
     pub fn add_node(&self) -> NodeId {
         NodeId(self.0.add_machine())
     }
@@ -80,11 +80,11 @@ impl World {
         address_of(node)
     }
 
-    /// Starts a process: `main` is called for each core, from 0, and its futures are the cores' main tasks.
-    /// The process ends when all of them have returned.
+    /// Starts a process on `node`. Calls `main` for each core in order to create the core's main task. The process
+    /// exits when all main tasks have returned.
     ///
     /// # Panics
-    /// If one runs on this node already.
+    /// Panics if a process is already running on the node.
     pub fn start<F>(&self, node: NodeId, cores: usize, mut main: impl FnMut(Io) -> F)
     where
         F: Future<Output = ()> + 'static,
@@ -102,10 +102,11 @@ impl World {
         SimIo { sim: self.0.clone(), node: node.0, incarnation, core }
     }
 
-    /// A handle of a core of the process that runs on `node`. Starts an empty one of one core if none does.
+    /// Returns the I/O handle for a core of the process on `node`. Starts an idle single-core process if none is
+    /// running.
     pub fn io(&self, node: NodeId, core: usize) -> Io {
         if !self.is_running(node) {
-            // Its only main never returns: the process lasts until it is crashed.
+            // No main task ever returns, so the process runs until it is crashed.
             self.0.begin(node.0, 1, 1);
         }
         let incarnation = self.0.machines.borrow()[node.0].incarnation;
@@ -117,7 +118,7 @@ impl World {
         self.0.machines.borrow()[node.0].running
     }
 
-    /// Asks the node's process to stop: its [`Io::terminated`] completes.
+    /// Requests a graceful shutdown of the node's process, by completing [`Io::terminated`].
     pub fn stop(&self, node: NodeId) {
         let waiting = {
             let machine = &mut self.0.machines.borrow_mut()[node.0];
@@ -129,7 +130,7 @@ impl World {
         }
     }
 
-    /// Ends the node's process at once. A power loss strikes the disk also when no process runs.
+    /// Crashes the node's process immediately. A power loss affects the disk even if no process is running.
     pub fn crash(&self, node: NodeId, kind: CrashKind) {
         self.0.end_process(node.0, Some(kind));
     }
@@ -140,88 +141,90 @@ impl World {
         self.0.schedule(nanoseconds(delay), Event::Crash { node: node.0, incarnation, kind });
     }
 
-    /// What a task may end its process with, as by abort().
+    /// Returns a handle with which a simulated task can abort its own process.
     pub fn killer(&self, node: NodeId) -> Killer {
         Killer { sim: self.0.clone(), node: node.0 }
     }
 
-    /// Stops the process's tasks for `duration`, as by SIGSTOP and SIGCONT; what it asked for goes on.
+    /// Suspends the process's tasks for `duration`, like SIGSTOP and SIGCONT. I/O in flight continues.
     pub fn pause(&self, node: NodeId, duration: Duration) {
         self.0.pause(node.0, nanoseconds(duration));
     }
 
-    /// Replaces the fault classes from now on.
+    /// Replaces the fault probabilities.
     pub fn set_faults(&self, faults: Faults) {
         *self.0.faults.borrow_mut() = faults;
         self.0.start_mischief();
     }
 
-    /// The fault classes now in force.
+    /// Returns the current fault probabilities.
     pub fn faults(&self) -> Faults {
         self.0.faults.borrow().clone()
     }
 
-    /// Mounts a disk more, of so many bytes, at `path`, which is made if it is not there.
+    /// Mounts an additional disk with a capacity of `bytes` at `path`, creating the directory if necessary.
     ///
     /// # Panics
-    /// If there is something.
+    /// Panics if `path` exists and is not an empty directory.
     pub fn mount_disk(&self, node: NodeId, path: &Path, bytes: u64) {
         self.0.disks.borrow_mut()[node.0].mount(path, bytes);
     }
 
-    /// Bounds each of the node's disks, in bytes. At first one has 1 TiB.
+    /// Sets the capacity of each of the node's disks, in bytes. The default is 1 TiB.
     pub fn set_disk_capacity(&self, node: NodeId, bytes: u64) {
         self.0.disks.borrow_mut()[node.0].set_capacity(bytes);
     }
 
-    /// Leaves each of the node's disks no more room than `spare` bytes.
+    /// Resizes each of the node's disks so that only `spare` bytes are free.
     pub fn fill_disk(&self, node: NodeId, spare: u64) {
         self.0.disks.borrow_mut()[node.0].fill(None, spare);
     }
 
-    /// Leaves the disk that holds `path` no more room than `spare` bytes.
+    /// Resizes the disk that contains `path` so that only `spare` bytes are free.
     pub fn fill_disk_at(&self, node: NodeId, path: &Path, spare: u64) {
         self.0.disks.borrow_mut()[node.0].fill(Some(path), spare);
     }
 
-    /// Lets the removal of a file take so many nanoseconds for each of its bytes.
+    /// Makes removing a file take `nanoseconds` per byte of the file.
     pub fn set_removal_time(&self, node: NodeId, nanoseconds: u64) {
         self.0.disks.borrow_mut()[node.0].removal_ns = nanoseconds;
     }
 
-    /// Has all that the node asks of its disks from now on wait until `duration` is over.
+    /// Stalls all new disk operations on the node until `duration` has elapsed.
     pub fn hang_disks(&self, node: NodeId, duration: Duration) {
         self.0.disks.borrow_mut()[node.0].hangs_until = self.now() + duration;
     }
 
-    /// The most files that the node's process, or the last one, has had open at the same time.
+    /// Returns the peak number of open files of the node's current or most recent process.
     pub fn most_open_files(&self, node: NodeId) -> usize {
         self.0.disks.borrow()[node.0].most_open_files
     }
 
-    /// How many operations the node's disk has been asked for: the number of the next one.
+    /// Returns the number of disk operations submitted on the node, which is also the sequence number of the next one.
     pub fn disk_operations(&self, node: NodeId) -> u64 {
         self.0.disks.borrow()[node.0].operations
     }
 
-    /// Lets the disk operations with these numbers fail with the error `code` (of errno), those of them that can:
-    /// ENOSPC takes what needs space, EMFILE and ENFILE what needs a descriptor, EIO and ENOMEM everything. After EIO
-    /// any part of a write may have landed, and what a flush should have covered may be gone.
-    /// [`FaultClass::Planned`] counts those that did fail. Replaces what was asked for before.
+    /// Fails the disk operations whose sequence numbers are in `numbers` with errno `code`. Replaces any earlier
+    /// schedule.
+    ///
+    /// ENOSPC affects only operations that need space, EMFILE and ENFILE only those that need a descriptor, and EIO and
+    /// ENOMEM all operations. After EIO, a write may be partly applied and a flush may have lost data. Failures are
+    /// counted as [`FaultClass::Planned`].
     pub fn fail_operations(&self, node: NodeId, numbers: Range<u64>, code: i32) {
         self.0.disks.borrow_mut()[node.0].planned = Some((numbers, code));
     }
 
-    /// From now on no name at or below `path` can be made, changed or removed: each try has the error `code`, whatever the
-    /// machine goes through, until `None` lifts it. [`FaultClass::Planned`] counts them.
+    /// Makes every create, rename and remove at or below `path` fail with errno `code`. The fault survives crashes
+    /// until it is cleared with `None`. Failures are counted as [`FaultClass::Planned`].
     pub fn stick_names(&self, node: NodeId, path: &Path, code: Option<i32>) {
         let stuck = &mut self.0.disks.borrow_mut()[node.0].stuck;
         stuck.retain(|(other, _)| other != path);
         stuck.extend(code.map(|code| (path.to_owned(), code)));
     }
 
-    /// Makes sectors of the file at `path` unreadable: until they are written, or for good; then they cannot be
-    /// written either. They are damage. False if there is no such file.
+    /// Makes sectors of the file at `path` unreadable until they are rewritten. If `permanent`, writes to them fail
+    /// too. The sectors are recorded as corrupt. Returns false if the file does not exist.
     pub fn make_unreadable(&self, node: NodeId, path: &Path, range: Range<u64>, for_good: bool) -> bool {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
         let Ok(inode) = disk.resolve(path) else { return false };
@@ -230,68 +233,68 @@ impl World {
         true
     }
 
-    /// Takes a file away, for good: what the repair of a file system may do between two lives.
+    /// Durably removes a file, as a filesystem repair might do between two runs.
     ///
     /// # Errors
-    /// As the removal of a file.
+    /// Fails if `path` does not exist or is a directory.
     pub fn lose_file(&self, node: NodeId, path: &Path) -> io::Result<()> {
         self.0.disks.borrow_mut()[node.0].lose_file(path)?;
         self.0.count(FaultClass::LostFile);
         Ok(())
     }
 
-    /// Cuts a file to `len` bytes, for good.
+    /// Durably truncates a file to `len` bytes.
     ///
     /// # Errors
-    /// If there is no such file.
+    /// Fails if the file does not exist.
     pub fn shorten_file(&self, node: NodeId, path: &Path, len: u64) -> io::Result<()> {
         self.0.disks.borrow_mut()[node.0].shorten_file(path, len)?;
         self.0.count(FaultClass::ShortenedFile);
         Ok(())
     }
 
-    /// Holds back what `from` sends to `to`, until a heal.
+    /// Blocks network traffic from `from` to `to` (one direction only) until the link is healed.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.0.net.borrow_mut().cut(&[(from.0, to.0)]);
     }
 
-    /// Mends all cuts; what they held back arrives.
+    /// Unblocks all network links and delivers the traffic that was held back.
     pub fn heal(&self) {
         self.0.heal_all();
     }
 
-    /// Moves the node's wall clock, either way.
+    /// Moves the node's wall clock forwards or backwards.
     pub fn jump_wall_clock(&self, node: NodeId, milliseconds: i64) {
         self.0.machines.borrow_mut()[node.0].clock_offset_ms += milliseconds;
     }
 
-    /// Virtual time.
+    /// Returns the current virtual time.
     pub fn now(&self) -> Instant {
         Instant(self.0.now())
     }
 
-    /// How many polls and events there have been.
+    /// Returns the number of simulation steps (task polls and events) so far.
     pub fn steps(&self) -> u64 {
         self.0.steps()
     }
 
-    /// The most that one poll of a task has done, as a [`super::Pace`] counts it.
+    /// Returns the most work done in a single task poll, in [`super::YieldBudget`] cost units.
     pub fn longest_turn(&self) -> usize {
         self.0.longest_turn()
     }
 
-    /// From now on the node's polls are timed.
+    /// Starts measuring the real CPU time of each task poll on `node`.
     pub fn time_polls(&self, node: NodeId) {
         self.0.time_polls(node.0);
     }
 
-    /// The processor time of the longest poll of a task on the node that is timed. It is the machine's, and no two runs
-    /// have the same: for tests that look for loops without a [`super::Pace`], which [`World::longest_turn`] cannot see.
+    /// Returns the real CPU time of the longest task poll on the timed node. The value is not deterministic. Tests use
+    /// it to find loops without a [`super::YieldBudget`], which [`World::max_poll_cost`] cannot detect.
     pub fn longest_poll(&self) -> Duration {
         Duration::from_nanos(self.0.longest_poll_ns())
     }
 
-    /// A hash of all that has happened, in its order and at its times.
+    /// Returns a hash of all simulation events so far, including their order and times.
     pub fn trace_hash(&self) -> u64 {
         self.0.trace_hash()
     }
@@ -301,8 +304,8 @@ impl World {
         self.0.coverage.borrow().clone()
     }
 
-    /// Lets `look` look at the world between two steps, each time that `every` has passed. What happens is the same
-    /// without it.
+    /// Calls `callback` between simulation steps, once per `interval` of virtual time. This does not alter the
+    /// simulated history.
     pub fn watch(&self, every: Duration, look: impl Fn(Instant) + 'static) {
         *self.0.watcher.borrow_mut() = Some(Watcher { every: nanoseconds(every), look: Box::new(look) });
     }
@@ -312,8 +315,8 @@ impl World {
         self.run_until(duration, || false);
     }
 
-    /// Runs until `condition` holds (asked after each step) or `limit` of virtual time has passed; whether
-    /// it held.
+    /// Runs until `condition`, which is checked after each step, is true. Returns false if `limit` of virtual time
+    /// elapses first.
     pub fn run_until(&self, limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
         let end = self.0.now().saturating_add(nanoseconds(limit));
         loop {
@@ -330,11 +333,11 @@ impl World {
         }
     }
 
-    /// Runs the world until `make`'s future, a task of core 0 of the process on `node` (an empty one if none
-    /// runs), has completed; its value.
+    /// Spawns the future from `make` on core 0 of `node`, runs the simulation until it completes, and returns its
+    /// output. Starts an idle process if none is running.
     ///
     /// # Panics
-    /// If it has not after a day of virtual time, or if the node crashes meanwhile.
+    /// Panics if the future takes more than a day of virtual time, or if the node crashes first.
     pub fn block_on<T: 'static, F>(&self, node: NodeId, make: impl FnOnce(Io) -> F) -> T
     where
         F: Future<Output = T> + 'static,
@@ -350,21 +353,21 @@ impl World {
         let seed = self.0.seed;
         let done = self.run_until(PATIENCE, || {
             let done = value.borrow().is_some();
-            assert!(done || self.is_running(node), "seed {seed}: the process that is waited for has ended");
+            assert!(done || self.is_running(node), "seed {seed}: the process exited before the block_on future completed");
             done
         });
-        assert!(done, "seed {seed}: nothing completes the future that is waited for");
+        assert!(done, "seed {seed}: the block_on future did not complete within a day of virtual time");
         let value = value.borrow_mut().take();
-        value.expect("just seen")
+        value.expect("a completed future must have stored its output")
     }
 
-    /// All damage at rest on the node's disk that nothing has overwritten.
+    /// Returns all ranges on the node's disk that the simulator corrupted and that have not been overwritten.
     pub fn damage(&self, node: NodeId) -> Vec<Damage> {
         self.0.disks.borrow()[node.0].all_damage()
     }
 
-    /// The files that the simulator has damaged at rest since this was asked last, where they are now, whatever has been
-    /// written to them after that.
+    /// Returns the current paths of the files that the simulator has corrupted since the previous call, even if the
+    /// corruption was later overwritten.
     pub fn take_struck(&self, node: NodeId) -> Vec<PathBuf> {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
         let mut struck = std::mem::take(&mut disk.struck);
@@ -373,14 +376,14 @@ impl World {
         struck.into_iter().filter_map(|inode| disk.path_of(inode)).collect()
     }
 
-    /// Whether the simulator has damaged any of these bytes of the file that is now at `path`, and nothing
-    /// has overwritten them. False for a file that does not exist.
+    /// Returns true if `range` of the file at `path` contains injected corruption that has not been overwritten.
+    /// Returns false if the file does not exist.
     pub fn is_damaged(&self, node: NodeId, path: &Path, range: Range<u64>) -> bool {
         let disk = &self.0.disks.borrow()[node.0];
         disk.resolve(path).is_ok_and(|inode| !disk.damaged(inode, range).is_empty())
     }
 
-    /// Flips one random bit, at rest, in a random flushed page of the file at `path`; where its sector starts.
+    /// Flips a random bit in a random flushed page of the file at `path`. Returns the position of the affected sector.
     pub fn flip_bit(&self, node: NodeId, path: &Path) -> Option<u64> {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
         let position = disk.resolve(path).ok().and_then(|inode| disk.flip_bit(inode))?;
@@ -388,12 +391,13 @@ impl World {
         Some(position)
     }
 
-    /// Puts a file on the medium, with all directories above it, instead of what is there: for a disk that begins as another was.
+    /// Durably creates or replaces a file, including its parent directories. Used to initialise a disk with the
+    /// contents of another.
     pub fn put_file(&self, node: NodeId, path: &Path, content: &[u8]) {
         self.0.disks.borrow_mut()[node.0].put_file(path, content);
     }
 
-    /// What a process would read from a file now, with no fault; `None` if there is none.
+    /// Returns a file's current contents without injecting faults, or `None` if the file does not exist.
     pub fn file_content(&self, node: NodeId, path: &Path) -> Option<Vec<u8>> {
         let disk = &self.0.disks.borrow()[node.0];
         let inode = disk.resolve(path).ok()?;
@@ -408,7 +412,7 @@ impl World {
     }
 }
 
-/// Ends the process of a node from within the world.
+/// A handle with which a simulated task can kill a node's process.
 #[derive(Clone)]
 pub struct Killer {
     sim: Rc<Sim>,
@@ -416,7 +420,7 @@ pub struct Killer {
 }
 
 impl Killer {
-    /// Kills the process that runs now, before anything else happens at a later time.
+    /// Kills the currently running process before any later event fires.
     pub fn kill(&self) {
         let incarnation = self.sim.machines.borrow()[self.node].incarnation;
         self.sim.schedule(0, Event::Crash { node: self.node, incarnation, kind: CrashKind::Kill });
@@ -448,7 +452,7 @@ pub(crate) struct SimIo {
 }
 
 impl SimIo {
-    /// A handle that outlives its process does nothing any more.
+    /// Blocks forever if this handle's process has exited.
     async fn check_alive(&self) {
         if !self.sim.is_alive(self.node, self.incarnation) {
             std::future::pending::<()>().await;
@@ -491,7 +495,7 @@ impl SimIo {
         self.sim.spawn(self.node, self.incarnation, false, future);
     }
 
-    /// Counts what the task that runs does before it lets others run.
+    /// Adds `cost` to the work recorded for the current task poll.
     pub(super) fn note_work(&self, cost: usize) {
         self.sim.note_work(cost);
     }

@@ -1,9 +1,11 @@
-//! The simulated network: byte streams that keep their order and promise nothing else.
+//! The simulated network: byte streams that guarantee only ordering.
 //!
-//! A connection is two lanes. What is written to a lane is cut into chunks that fly for a seeded time; a lane
-//! holds a bounded number of bytes, and a write beyond that waits. A cut link holds what arrives on it until
-//! it heals. A read or write that was issued goes on when its future is dropped, as it does on the ring:
-//! bytes that nobody waits for any more are gone.
+//! A connection consists of two pipes, one per direction. Written data is split into chunks that arrive after a seeded
+//! delay. A pipe buffers a limited number of bytes, and writes wait while it is full. A blocked link holds back its
+//! traffic until it is healed.
+//!
+//! As with io_uring, a submitted read or write continues when its future is dropped, so the bytes that such a read
+//! receives are lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -18,9 +20,9 @@ use super::random::Random;
 use super::{NodeId, SimIo};
 use crate::io::local::{Sender, oneshot};
 
-/// Connections that wait to be accepted, per listener.
+/// Maximum number of connections per listener that can wait to be accepted.
 const BACKLOG: usize = 128;
-/// The longest that a connect waits for a node that does not answer. 10 s.
+/// Timeout for connecting to an unreachable node, in nanoseconds (10 s).
 const CONNECT_TIMEOUT: u64 = 10_000_000_000;
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
@@ -34,7 +36,7 @@ enum Item {
     Reset,
 }
 
-/// One direction of a connection: from its side to the other.
+/// One direction of a connection.
 struct Lane {
     flight: VecDeque<Item>,
     arrived: VecDeque<Bytes>,
@@ -42,10 +44,10 @@ struct Lane {
     held: usize,
     window: usize,
     last_arrival: u64,
-    /// Arrivals that a cut link holds back.
+    /// Number of deliveries held back by a blocked link.
     stuck: usize,
     ended: bool,
-    /// Reads under way: each with the most that it takes.
+    /// Pending reads, each with its buffer and maximum byte count.
     reader: VecDeque<(BytesMut, usize, Sender<ReadAnswer>)>,
     writer: VecDeque<(Vec<Bytes>, Sender<WriteAnswer>)>,
 }
@@ -53,11 +55,11 @@ struct Lane {
 struct End {
     node: usize,
     address: SocketAddr,
-    /// A handle exists.
+    /// Whether a handle to this endpoint still exists.
     open: bool,
-    /// Asked to end by `shutdown`.
+    /// Whether `shutdown` was called on this endpoint.
     shut: bool,
-    /// Has learnt that the connection was reset.
+    /// Whether this endpoint has received a connection reset.
     reset: bool,
 }
 
@@ -118,7 +120,7 @@ impl Net {
         self.cut.extend(links);
     }
 
-    /// The listener for a connection to `port` of `node`; one of several that share it.
+    /// Returns a listener on `port` of `node`, chosen at random if several share the port.
     fn listener(&mut self, node: usize, port: u16) -> Option<u64> {
         let fits = |(id, listening): (&u64, &Listening)| {
             (listening.node == node && listening.address.port() == port).then_some(*id)
@@ -148,12 +150,12 @@ fn os_error(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
 }
 
-/// The handle that closes its side when it goes.
+/// Owns one side of a connection and closes it when dropped.
 struct Side {
     io: SimIo,
     connection: u64,
     side: usize,
-    /// Given up to another core: closing is no longer ours.
+    /// Set when the connection moves to another core, so that dropping this handle does not close it.
     detached: std::cell::Cell<bool>,
 }
 
@@ -169,7 +171,7 @@ impl Drop for Side {
 #[derive(Clone)]
 pub struct SimStream(Rc<Side>);
 
-/// A simulated connection on its way to another core.
+/// A simulated connection that is being moved to another core.
 pub struct DetachedSimStream {
     connection: u64,
     side: usize,
@@ -190,7 +192,7 @@ impl SimStream {
         SimStream(Rc::new(Side { io: io.clone(), connection, side, detached: std::cell::Cell::new(false) }))
     }
 
-    /// One read of up to `most` bytes into the spare capacity of `buffer`.
+    /// Performs a single read of up to `max` bytes into the spare capacity of `buffer`.
     pub(crate) async fn read_once(&self, buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
         self.0.io.check_alive().await;
         let (done, answer) = oneshot();
@@ -201,7 +203,7 @@ impl SimStream {
         }
     }
 
-    /// One write of a first part of `chunks`.
+    /// Performs a single write, which may send only a prefix of `chunks`.
     pub(crate) async fn write_once(&self, chunks: Vec<Bytes>) -> (io::Result<usize>, Vec<Bytes>) {
         self.0.io.check_alive().await;
         let (done, answer) = oneshot();
@@ -258,7 +260,7 @@ impl SimListener {
         }
     }
 
-    /// The address that it listens on.
+    /// Returns the address that the listener is bound to.
     pub(crate) fn local_address(&self) -> SocketAddr {
         self.address
     }
@@ -283,7 +285,7 @@ impl SimIo {
         let mut net = self.sim.net.borrow_mut();
         let port = if address.port() == 0 { net.port() } else { address.port() };
         let address = SocketAddr::new(address.ip(), port);
-        // Cores may share a port (SO_REUSEPORT), a core may not take it twice.
+        // Cores may share a port (SO_REUSEPORT), but one core may not bind it twice.
         let taken = net
             .listeners
             .values()
@@ -380,7 +382,7 @@ impl Sim {
             Connection { ends: [end(io.node, from), end(node, to)], lanes: [Lane::new(window), Lane::new(window)] };
         let id = net.number();
         net.connections.insert(id, connection);
-        let listening = net.listeners.get_mut(&listener).expect("found above");
+        let listening = net.listeners.get_mut(&listener).expect("the listener was just looked up");
         listening.backlog.push_back(id);
         drop(net);
         self.match_acceptors(listener);
@@ -397,7 +399,7 @@ impl Sim {
             done.send(Err(os_error(code)));
             return;
         }
-        let listening = net.listeners.get_mut(&listener).expect("a listener lives as long as its handle");
+        let listening = net.listeners.get_mut(&listener).expect("a listener must exist as long as its handle");
         listening.acceptors.push_back((io.clone(), done));
         drop(net);
         self.match_acceptors(listener);
@@ -418,7 +420,7 @@ impl Sim {
         };
         let (io, done, id, peer) = matched;
         let Some(peer) = peer else { return };
-        // Sent outside of the borrow: if nobody waits any more, the stream closes at once.
+        // Send outside the borrow: if the accept was cancelled, the stream is closed immediately.
         done.send(Ok((SimStream::new(&io, id, 1), peer)));
     }
 
@@ -463,7 +465,7 @@ impl Sim {
         self.pump_writers(id, side);
     }
 
-    /// Takes from waiting writes what the lane has room for.
+    /// Completes pending writes for as long as the pipe has capacity.
     fn pump_writers(&self, id: u64, lane_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
@@ -503,7 +505,7 @@ impl Sim {
         }
     }
 
-    /// Sends an item on its way; it arrives after those before it.
+    /// Schedules the delivery of `item`, after all items sent earlier on the pipe.
     fn launch(&self, id: u64, lane_index: usize, item: Item) {
         let delay = self.network_delay();
         let mut net = self.net.borrow_mut();
@@ -557,7 +559,7 @@ impl Sim {
         };
         match is_read {
             true => self.pump_readers(id, lane_index),
-            // What is thrown away makes room too.
+            // Discarded data also frees capacity.
             false => self.pump_writers(id, lane_index),
         }
         if nobody {
@@ -565,7 +567,7 @@ impl Sim {
         }
     }
 
-    /// Answers waiting reads with what has arrived, or with the end.
+    /// Completes pending reads with received data, end of stream or a reset error.
     fn pump_readers(&self, id: u64, lane_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
@@ -602,7 +604,7 @@ impl Sim {
         self.reset_end(id, 1);
     }
 
-    /// The end learns that the connection is gone: its reads and writes fail from now on.
+    /// Delivers a reset to one endpoint, whose reads and writes fail from then on.
     fn reset_end(&self, id: u64, side: usize) {
         let mut failed = Vec::new();
         {
@@ -635,7 +637,7 @@ impl Sim {
         self.pump_readers(id, 1 - side);
     }
 
-    /// The last handle of a side is gone.
+    /// Closes one side of a connection after its last handle was dropped.
     pub(super) fn close_stream(&self, id: u64, side: usize) {
         let goodbye;
         let dropped;
@@ -646,7 +648,7 @@ impl Sim {
             if !std::mem::replace(&mut end.open, false) {
                 return;
             }
-            // As TCP does: bytes that nobody will read are answered with a reset.
+            // As in TCP, closing with unread data sends a reset.
             let unread = !connection.lanes[1 - side].arrived.is_empty();
             goodbye = match (end.reset, unread, end.shut) {
                 (true, ..) => None,
@@ -668,7 +670,7 @@ impl Sim {
         }
     }
 
-    /// A process is gone: its peers learn that by a reset, soon, or later if the power is gone too.
+    /// Resets all connections of an exited process. After a power loss, peers see the reset up to 5 s later.
     pub(super) fn drop_connections(&self, node: usize, silent: bool) {
         let mut sides = Vec::new();
         let listeners;
@@ -732,7 +734,7 @@ impl Sim {
 }
 
 impl Lane {
-    /// Moves up to `room` arrived bytes into `buffer`; how many.
+    /// Moves up to `capacity` received bytes into `buffer` and returns their number.
     fn take(&mut self, buffer: &mut BytesMut, room: usize) -> usize {
         let mut taken = 0;
         while let Some(chunk) = self.arrived.front_mut() {
@@ -749,7 +751,7 @@ impl Lane {
         taken
     }
 
-    /// Data in flight is lost; its arrivals find nothing.
+    /// Discards the data in flight. Its scheduled arrival events then have no effect.
     fn drop_flight(&mut self) {
         for item in self.flight.drain(..) {
             if let Item::Data(bytes) = item {

@@ -1,7 +1,7 @@
-//! One file of a simulated disk: its pages, each with what is seen and what is on the medium.
+//! The contents of a simulated file: pages that each have a visible and a durable version.
 //!
-//! The invariant: a page without dirty sectors is on the medium as it is seen. A flush and a power loss are
-//! the two ways to that state; a failed flush dooms sectors, so that no later flush can save them.
+//! Invariant: the two versions of a page are equal unless it has dirty sectors. A flush or a power loss makes a page
+//! clean. A failed flush can mark sectors as unflushable, so that no later flush persists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,27 +9,28 @@ use std::ops::Range;
 use super::faults::{Coverage, FaultClass};
 use super::random::Random;
 
-/// What a device writes whole or not at all. 512 bytes.
+/// The sector size in bytes: the unit that a device writes atomically.
 pub(super) const SECTOR: usize = 512;
 pub(super) const PAGE: usize = 4096;
-/// `None` is a page of zeros.
+/// The contents of a page. `None` represents a page of zeros.
 pub(super) type Content = Option<Box<[u8; PAGE]>>;
 
 #[derive(Default)]
 pub(super) struct Page {
     pub(super) current: Content,
-    /// The medium's image; meaningful while `dirty` is not 0.
+    /// The durable contents of the page. Only meaningful while `dirty` is nonzero.
     pub(super) medium: Content,
-    /// Sectors of `current` that are not on the medium.
+    /// Bit mask of the sectors in `current` that are not yet durable.
     pub(super) dirty: u8,
-    /// Dirty sectors that no flush will save: one has failed and said so.
+    /// Bit mask of the dirty sectors lost by a failed flush. Later flushes do not persist them.
     pub(super) doomed: u8,
-    /// Sectors damaged by the simulator in `current`, and in `medium`.
+    /// Bit mask of the sectors in `current` that the simulator corrupted. `durable_corruption` is the same for
+    /// `durable`.
     pub(super) damage: u8,
     pub(super) medium_damage: u8,
-    /// When the page became dirty.
+    /// The logical time at which the page became dirty.
     pub(super) dirtied: u64,
-    /// Whether it is dirty only because the file was cut before it.
+    /// Whether the page is dirty only because a truncation removed it.
     pub(super) cut: bool,
 }
 
@@ -40,16 +41,16 @@ pub(super) struct FileData {
     pub(super) len: u64,
     pub(super) medium_len: u64,
     pub(super) allocated: u64,
-    /// Sectors, by number, that the medium does not give back; whether that is for good, or until they are written.
+    /// Unreadable sectors by number. The value is true if the fault is permanent, and false if a rewrite clears it.
     pub(super) unreadable: BTreeMap<u64, bool>,
 }
 
-/// How a write reaches the disk.
+/// Whether a write is durable as soon as it completes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Landing {
-    /// Volatile until a flush.
+    /// The data is volatile until it is flushed.
     Cached,
-    /// On the medium at once.
+    /// The data is durable immediately.
     Durable,
 }
 
@@ -93,7 +94,7 @@ impl FileData {
         if self.medium_len > self.len {
             let pages = &mut self.pages;
             self.dirty.retain(|index| {
-                let page = pages.get_mut(index).expect("a dirty page exists");
+                let page = pages.get_mut(index).expect("every page in the dirty set must exist");
                 if page.cut {
                     page.clean();
                 }
@@ -103,12 +104,13 @@ impl FileData {
         self.medium_len = self.len;
     }
 
-    /// Whether a sector of these bytes cannot be read.
+    /// Returns true if the range contains an unreadable sector.
     pub(super) fn is_unreadable(&self, position: u64, len: usize) -> bool {
         self.unreadable.range(sectors(position, len)).next().is_some()
     }
 
-    /// Whether a sector of these bytes can never be written again. Those that can are readable from now on.
+    /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
+    /// rewrite would.
     pub(super) fn is_dead(&mut self, position: u64, len: usize) -> bool {
         let within = sectors(position, len);
         let is_dead = self.unreadable.range(within.clone()).any(|(_, for_good)| *for_good);
@@ -118,7 +120,7 @@ impl FileData {
         is_dead
     }
 
-    /// Sets the length; what is cut off reads as zeros if the file grows again.
+    /// Sets the file's length. Truncated data reads as zeros if the file grows again.
     pub(super) fn cut(&mut self, len: u64, now: u64) {
         if len < self.len {
             let first_gone = len.div_ceil(PAGE as u64);
@@ -136,7 +138,7 @@ impl FileData {
         self.len = len;
     }
 
-    /// Zeros the last page beyond `len`: a change like any other if `now` is given, else of the medium.
+    /// Zeroes the last page beyond `len`. The change is an unflushed write if `now` is given, and durable otherwise.
     pub(super) fn zero_tail(&mut self, len: u64, now: Option<u64>) {
         let within = (len % PAGE as u64) as usize;
         let index = len / PAGE as u64;
@@ -145,7 +147,7 @@ impl FileData {
             let first = within / SECTOR;
             let content = page.current.clone();
             page.make_dirty(sector_mask(first, PAGE / SECTOR - first), now);
-            // A page of which every sector changes hands its content over; here its front stays.
+            // `make_dirty` takes the content if all sectors change, but the start of the page must be kept.
             page.current = content;
             self.dirty.insert(index);
         }
@@ -154,7 +156,8 @@ impl FileData {
         }
     }
 
-    /// Each unflushed sector survives with this probability; with `None` nothing does, nor does a length.
+    /// Applies a power loss, which each unflushed sector survives with probability `survival`. With `None`, all
+    /// unflushed sectors and length changes are lost.
     pub(super) fn lose_power(&mut self, survival: Option<f64>, random: &mut Random, coverage: &mut Coverage) {
         let len = survival.map_or(self.medium_len, |_| self.len_after_power_loss(random));
         let survival = survival.unwrap_or(0.0);
@@ -163,7 +166,7 @@ impl FileData {
         }
         let cut_lost = self.medium_len > self.len && len == self.medium_len;
         for index in std::mem::take(&mut self.dirty) {
-            let page = self.pages.get_mut(&index).expect("a dirty page exists");
+            let page = self.pages.get_mut(&index).expect("every page in the dirty set must exist");
             let mut lost = page.doomed;
             for sector in 0..PAGE / SECTOR {
                 let mask = 1 << sector;
@@ -203,7 +206,7 @@ impl FileData {
 impl Page {
     pub(super) fn make_dirty(&mut self, mask: u8, now: u64) {
         if self.dirty == 0 {
-            // A page that is replaced as a whole hands its content over instead of copying it.
+            // If the whole page is replaced, move its content instead of copying it.
             self.medium = if mask == 0xff { self.current.take() } else { self.current.clone() };
             self.medium_damage = self.damage;
             self.dirtied = now;
@@ -218,7 +221,7 @@ impl Page {
         self.cut = false;
     }
 
-    /// Makes the current content durable, but for what an earlier flush has lost.
+    /// Makes the current content durable, except for sectors lost by an earlier failed flush.
     pub(super) fn flush(&mut self) {
         if self.doomed == 0 {
             self.clean();
@@ -231,7 +234,7 @@ impl Page {
         self.dirty = self.doomed;
     }
 
-    /// Puts the medium's image of `sectors` back; they are no longer dirty.
+    /// Restores the durable content of the sectors in the mask `sectors`, and marks them clean.
     pub(super) fn revert(&mut self, sectors: u8) {
         let sectors = sectors & self.dirty;
         if sectors == self.dirty {
@@ -279,7 +282,7 @@ fn put(content: &mut Content, within: usize, bytes: &[u8]) {
             Some(page) => page.copy_from_slice(bytes),
             None => {
                 let copy: Box<[u8]> = bytes.into();
-                *content = Some(copy.try_into().expect("a slice of one page"));
+                *content = Some(copy.try_into().expect("the slice must be exactly one page long"));
             }
         }
         return;

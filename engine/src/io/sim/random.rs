@@ -1,10 +1,11 @@
-//! Seeded chance: one small generator per subsystem, so that a draw more in one does not shift the others.
+//! Seeded random numbers. Each subsystem has its own generator, so that an extra draw in one does not affect the
+//! others.
 
 /// SplitMix64 (Steele, Lea and Flood, 2014): one word of state, full period.
 pub(super) struct Random(u64);
 
 impl Random {
-    /// The stream `name` (any constant) of a seed.
+    /// Derives an independent generator from `seed`. `name` is an arbitrary constant that identifies the stream.
     pub(super) fn stream(seed: u64, name: u64) -> Random {
         let mut random = Random(seed ^ name.wrapping_mul(0xd1b5_4a32_d192_ed03));
         random.next();
@@ -20,17 +21,17 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Below `bound`, which is not zero.
+    /// Returns a random number in `0..bound`. `bound` must not be zero.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Between `low` and `high`, both included.
+    /// Returns a random number in `low..=high`.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True with probability `p`. Draws nothing for a class that is off.
+    /// Returns true with probability `p`. Does not advance the generator if `p` is zero.
     pub(super) fn chance(&mut self, p: f64) -> bool {
         p > 0.0 && ((self.next() >> 11) as f64) < p * (1u64 << 53) as f64
     }

@@ -20,11 +20,11 @@ fn path() -> &'static Path {
     Path::new("/file")
 }
 
-/// A file of `blocks` blocks of zeros whose name and content are durable.
+/// Creates a durable file of `blocks` zeroed blocks.
 async fn durable_file(io: &Io, blocks: usize) -> File {
-    let file = io.open(path(), OpenMode::CreateNew).await.expect("a new file");
-    file.write_durable_at(0, Buffer::zeroed(blocks * BLOCK).freeze()).await.expect("no faults");
-    io.sync_dir(Path::new("/")).await.expect("no faults");
+    let file = io.open(path(), OpenMode::CreateNew).await.expect("failed to create the file");
+    file.write_durable_at(0, Buffer::zeroed(blocks * BLOCK).freeze()).await.expect("no I/O errors are injected");
+    io.sync_dir(Path::new("/")).await.expect("no I/O errors are injected");
     file
 }
 
@@ -42,17 +42,17 @@ fn power_loss_takes_only_what_no_flush_has_covered() {
         let node = world.add_node();
         world.block_on(node, |io| async move {
             let file = durable_file(&io, 4).await;
-            file.write_at(0, block_of(1)).await.expect("no faults");
-            file.sync().await.expect("no faults");
-            file.write_durable_at(BLOCK as u64, block_of(2)).await.expect("no faults");
-            file.write_at(2 * BLOCK as u64, block_of(3)).await.expect("no faults");
+            file.write_at(0, block_of(1)).await.expect("no I/O errors are injected");
+            file.sync().await.expect("no I/O errors are injected");
+            file.write_durable_at(BLOCK as u64, block_of(2)).await.expect("no I/O errors are injected");
+            file.write_at(2 * BLOCK as u64, block_of(3)).await.expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::PowerLoss);
-        assert_eq!(block_after(&world, node, 0), vec![1; BLOCK], "seed {seed}: synced");
-        assert_eq!(block_after(&world, node, 1), vec![2; BLOCK], "seed {seed}: written durably");
+        assert_eq!(block_after(&world, node, 0), vec![1; BLOCK], "seed {seed}: a flushed write must survive");
+        assert_eq!(block_after(&world, node, 1), vec![2; BLOCK], "seed {seed}: a durable write must survive");
         let unsynced = block_after(&world, node, 2);
         for sector in unsynced.chunks(512) {
-            assert!(sector.iter().all(|b| *b == 3) || sector.iter().all(|b| *b == 0), "seed {seed}: sectors are whole");
+            assert!(sector.iter().all(|b| *b == 3) || sector.iter().all(|b| *b == 0), "seed {seed}: sector writes must be atomic");
         }
         match unsynced.iter().filter(|b| **b == 3).count() {
             0 => lost += 1,
@@ -69,8 +69,8 @@ fn kill_keeps_what_was_accepted() {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
         world.block_on(node, |io| async move {
-            let file = io.open(path(), OpenMode::CreateNew).await.expect("a new file");
-            file.write_at(0, block_of(1)).await.expect("no faults");
+            let file = io.open(path(), OpenMode::CreateNew).await.expect("failed to create the file");
+            file.write_at(0, block_of(1)).await.expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::Kill);
         assert_eq!(block_after(&world, node, 0), vec![1; BLOCK]);
@@ -91,7 +91,7 @@ fn a_write_after_the_flush_was_asked_for_is_not_covered() {
                 file.write_at(0, block_of(1)).await
             };
             let (flushed, written) = futures_lite::future::zip(flush, write).await;
-            flushed.and(written).expect("no faults");
+            flushed.and(written).expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::PowerLoss);
         lost += usize::from(block_after(&world, node, 0)[0] == 0);
@@ -106,9 +106,9 @@ fn a_flush_that_is_tried_again_does_not_bring_back_what_the_failed_one_lost() {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
         world.block_on(node, |io| async move {
-            durable_file(&io, 1).await.write_at(0, block_of(1)).await.expect("no faults")
+            durable_file(&io, 1).await.write_at(0, block_of(1)).await.expect("no I/O errors are injected")
         });
-        let flush = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("there").sync().await };
+        let flush = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist").sync().await };
         world.set_faults(Faults { sync_error: 1.0, ..Faults::none() });
         assert!(world.block_on(node, flush).is_err());
         world.set_faults(Faults::none());
@@ -120,7 +120,7 @@ fn a_flush_that_is_tried_again_does_not_bring_back_what_the_failed_one_lost() {
         later += usize::from(before == 1 && block_after(&world, node, 0).contains(&0));
         assert!(before == 1 || after == 0);
     }
-    assert!(at_once > 10 && later > 10, "{at_once} at once, {later} later");
+    assert!(at_once > 10 && later > 10, "data was lost immediately in {at_once} seeds and at the power loss in {later}");
 }
 
 #[test]
@@ -131,23 +131,23 @@ fn a_rename_is_durable_after_its_directory_is_synced() {
             let world = World::new(seed, Faults::none());
             let node = world.add_node();
             world.block_on(node, |io| async move {
-                durable_file(&io, 1).await.write_durable_at(0, block_of(1)).await.expect("no faults");
-                io.rename(path(), Path::new("/renamed")).await.expect("no faults");
+                durable_file(&io, 1).await.write_durable_at(0, block_of(1)).await.expect("no I/O errors are injected");
+                io.rename(path(), Path::new("/renamed")).await.expect("no I/O errors are injected");
                 if synced {
-                    io.sync_dir(Path::new("/")).await.expect("no faults");
+                    io.sync_dir(Path::new("/")).await.expect("no I/O errors are injected");
                 }
             });
             world.crash(node, CrashKind::PowerLoss);
             let names: Vec<_> = world.files(node).into_iter().map(|(path, _)| path).collect();
             assert_eq!(names.len(), 1, "seed {seed}: a rename is atomic: {names:?}");
             let is_new = names[0] == Path::new("/renamed");
-            assert!(is_new || !synced, "seed {seed}: a synced rename stays");
+            assert!(is_new || !synced, "seed {seed}: a flushed rename must survive");
             if !synced {
                 *(if is_new { &mut new } else { &mut old }) += 1;
             }
         }
     }
-    assert!(old > 10 && new > 10, "old {old}, new {new}");
+    assert!(old > 10 && new > 10, "the old name survived in {old} seeds and the new name in {new}");
 }
 
 #[test]
@@ -157,13 +157,13 @@ fn a_file_may_vanish_until_its_directory_is_synced() {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
         world.block_on(node, |io| async move {
-            let file = io.open(path(), OpenMode::CreateNew).await.expect("a new file");
-            file.write_durable_at(0, block_of(1)).await.expect("no faults");
+            let file = io.open(path(), OpenMode::CreateNew).await.expect("failed to create the file");
+            file.write_durable_at(0, block_of(1)).await.expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::PowerLoss);
         gone += usize::from(world.files(node).is_empty());
     }
-    assert!(gone > 10 && gone < 50, "gone in {gone} of 50 seeds");
+    assert!(gone > 10 && gone < 50, "the file was lost in {gone} of 50 seeds");
 }
 
 #[test]
@@ -173,9 +173,9 @@ fn a_lock_lasts_as_long_as_an_operation_in_flight() {
         let world = World::new(seed, Faults { stall: 1.0, ..Faults::none() });
         let node = world.add_node();
         world.start(node, 1, |io| async move {
-            let file = io.open(path(), OpenMode::Create).await.expect("a new file");
+            let file = io.open(path(), OpenMode::Create).await.expect("failed to create the file");
             assert!(file.try_lock().expect("locks do not fail"));
-            file.write_at(0, block_of(1)).await.expect("no faults");
+            file.write_at(0, block_of(1)).await.expect("no I/O errors are injected");
             std::future::pending().await
         });
         // The write begins when the file has been opened, and takes at least 1 s.
@@ -184,7 +184,7 @@ fn a_lock_lasts_as_long_as_an_operation_in_flight() {
         world.set_faults(Faults::none());
         world.crash(node, CrashKind::Kill);
         let was_held = world.block_on(node, |io| async move {
-            let open = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("there") };
+            let open = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") };
             let file = open(io.clone()).await;
             let mut was_held = false;
             while !file.try_lock().expect("locks do not fail") {
@@ -196,10 +196,11 @@ fn a_lock_lasts_as_long_as_an_operation_in_flight() {
         });
         held += usize::from(was_held);
     }
-    assert!(held > 10 && held < 50, "an old write has held the lock in {held} of 60 seeds");
+    assert!(held > 10 && held < 50, "a write of the killed process held the lock in {held} of 60 seeds");
 }
 
-/// A busy little world: files, mail, connections and timers on two nodes, under many faults.
+/// Runs a two-node workload of files, mailboxes, connections and timers under many faults. Returns the trace hash, step
+/// count and fault coverage.
 fn busy_world(seed: u64) -> (u64, u64, Coverage) {
     let mut faults = Faults::swarm(seed, true);
     faults.network_delay_max = Duration::from_millis(20);
@@ -207,7 +208,7 @@ fn busy_world(seed: u64) -> (u64, u64, Coverage) {
     let (server, client) = (world.add_node(), world.add_node());
     let mut boxes = mailboxes::<u64>(3).into_iter();
     world.start(server, 3, move |io| {
-        let mailbox = boxes.next().expect("one for each core");
+        let mailbox = boxes.next().expect("each core must have a mailbox");
         async move {
             let receiver = Rc::new(mailbox);
             let sender = receiver.clone();
@@ -232,7 +233,7 @@ fn busy_world(seed: u64) -> (u64, u64, Coverage) {
     });
     world.start(client, 1, move |io| async move {
         for _ in 0..20 {
-            let _ = io.connect("10.0.0.1:9092".parse().expect("an address")).await;
+            let _ = io.connect("10.0.0.1:9092".parse().expect("the address must be valid")).await;
             io.sleep(Duration::from_millis(50)).await;
         }
     });
@@ -250,7 +251,7 @@ fn one_seed_has_one_history() {
         assert!(first == busy_world(seed), "seed {seed}");
         hashes.insert(first.0);
     }
-    assert_eq!(hashes.len(), 30, "other seeds have other histories");
+    assert_eq!(hashes.len(), 30, "different seeds must produce different histories");
 }
 
 #[test]
@@ -264,16 +265,16 @@ fn streams_keep_their_bytes_in_order() {
             if io.core() == 1 {
                 return;
             }
-            let listener = io.listen("0.0.0.0:9092".parse().expect("an address")).await.expect("free");
+            let listener = io.listen("0.0.0.0:9092".parse().expect("the address must be valid")).await.expect("the port must be free");
             loop {
-                let (stream, _) = listener.accept().await.expect("no faults");
+                let (stream, _) = listener.accept().await.expect("no I/O errors are injected");
                 let echo = async move {
                     loop {
                         let (read, buffer) = stream.read(BytesMut::with_capacity(1000)).await;
-                        if read.expect("no resets") == 0 {
+                        if read.expect("no resets are injected") == 0 {
                             return;
                         }
-                        stream.write(vec![buffer.freeze()]).await.expect("no resets");
+                        stream.write(vec![buffer.freeze()]).await.expect("no resets are injected");
                     }
                 };
                 io.spawn(Class::Foreground, echo);
@@ -282,7 +283,7 @@ fn streams_keep_their_bytes_in_order() {
         let sent: Vec<u8> = (0..LEN).map(|n| (n * n / 7) as u8).collect();
         let expected = sent.clone();
         let received = world.block_on(client, |io| async move {
-            let address = "10.0.0.1:9092".parse().expect("an address");
+            let address = "10.0.0.1:9092".parse().expect("the address must be valid");
             let stream = loop {
                 match io.connect(address).await {
                     Ok(stream) => break stream,
@@ -290,12 +291,12 @@ fn streams_keep_their_bytes_in_order() {
                 }
             };
             let writer = stream.clone();
-            io.spawn(Class::Foreground, async move { writer.write(vec![Bytes::from(sent)]).await.expect("no resets") });
+            io.spawn(Class::Foreground, async move { writer.write(vec![Bytes::from(sent)]).await.expect("no resets are injected") });
             let mut received = BytesMut::new();
             while received.len() < LEN {
                 received.reserve(5000);
                 let (read, buffer) = stream.read(received).await;
-                assert_ne!(read.expect("no resets"), 0);
+                assert_ne!(read.expect("no resets are injected"), 0);
                 received = buffer;
             }
             received
@@ -313,22 +314,22 @@ fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
     world.start(server, 1, |io| {
         let sink = sink.clone();
         async move {
-            let listener = io.listen("0.0.0.0:1".parse().expect("an address")).await.expect("free");
-            let (stream, _) = listener.accept().await.expect("no faults");
+            let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+            let (stream, _) = listener.accept().await.expect("no I/O errors are injected");
             loop {
                 let (read, buffer) = stream.read(BytesMut::with_capacity(10)).await;
-                assert_ne!(read.expect("no resets"), 0);
+                assert_ne!(read.expect("no resets are injected"), 0);
                 sink.borrow_mut().extend_from_slice(&buffer);
             }
         }
     });
     world.run_for(Duration::from_millis(1));
     let stream = world.block_on(client, |io| async move {
-        io.connect("10.0.0.1:1".parse().expect("an address")).await.expect("listens")
+        io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening")
     });
     world.cut(client, server);
     let writer = stream.clone();
-    world.block_on(client, |_| async move { writer.write(vec![Bytes::from_static(b"abc")]).await.expect("buffered") });
+    world.block_on(client, |_| async move { writer.write(vec![Bytes::from_static(b"abc")]).await.expect("the write must be buffered") });
     world.run_for(Duration::from_secs(5));
     assert!(seen.borrow().is_empty());
     world.heal();
@@ -338,7 +339,7 @@ fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
     let (read, _) = world.block_on(client, |_| async move { stream.read(BytesMut::with_capacity(10)).await });
     assert!(read.is_err());
     let refused =
-        world.block_on(client, |io| async move { io.connect("10.0.0.1:1".parse().expect("an address")).await.err() });
+        world.block_on(client, |io| async move { io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.err() });
     assert_eq!(refused.map(|error| error.kind()), Some(std::io::ErrorKind::ConnectionRefused));
 }
 
@@ -348,29 +349,29 @@ fn a_detached_stream_goes_on_at_another_core_or_is_closed() {
     let (server, client) = (world.add_node(), world.add_node());
     let mut boxes = mailboxes::<crate::io::DetachedStream>(2).into_iter();
     world.start(server, 2, |io| {
-        let mailbox = boxes.next().expect("one for each core");
+        let mailbox = boxes.next().expect("each core must have a mailbox");
         async move {
             if io.core() == 1 {
                 for detached in mailbox.receive().await {
-                    io.adopt(detached).write(vec![Bytes::from_static(b"core 1")]).await.expect("no resets");
+                    io.adopt(detached).write(vec![Bytes::from_static(b"core 1")]).await.expect("no resets are injected");
                 }
                 return;
             }
-            let listener = io.listen("0.0.0.0:1".parse().expect("an address")).await.expect("free");
-            let (first, _) = listener.accept().await.expect("no faults");
-            mailbox.send(&io, 1, first.detach().expect("not shared"));
-            let (second, _) = listener.accept().await.expect("no faults");
+            let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+            let (first, _) = listener.accept().await.expect("no I/O errors are injected");
+            mailbox.send(&io, 1, first.detach().expect("the stream must have no other clones"));
+            let (second, _) = listener.accept().await.expect("no I/O errors are injected");
             drop(second.detach());
             std::future::pending().await
         }
     });
     world.run_for(Duration::from_millis(1));
     let read_all = |io: Io| async move {
-        let stream = io.connect("10.0.0.1:1".parse().expect("an address")).await.expect("listens");
+        let stream = io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening");
         let mut all = Vec::new();
         loop {
             let (read, buffer) = stream.read(BytesMut::with_capacity(100)).await;
-            if read.expect("no resets") == 0 {
+            if read.expect("no resets are injected") == 0 {
                 return all;
             }
             all.extend_from_slice(&buffer);
@@ -385,8 +386,8 @@ fn a_reader_that_does_not_read_holds_the_writer_back() {
     let world = World::new(4, Faults::none());
     let (server, client) = (world.add_node(), world.add_node());
     world.start(server, 1, |io| async move {
-        let listener = io.listen("0.0.0.0:1".parse().expect("an address")).await.expect("free");
-        let _unread = listener.accept().await.expect("no faults");
+        let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+        let _unread = listener.accept().await.expect("no I/O errors are injected");
         std::future::pending().await
     });
     world.run_for(Duration::from_millis(1));
@@ -395,9 +396,9 @@ fn a_reader_that_does_not_read_holds_the_writer_back() {
     world.start(client, 1, |io| {
         let count = count.clone();
         async move {
-            let stream = io.connect("10.0.0.1:1".parse().expect("an address")).await.expect("listens");
+            let stream = io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening");
             loop {
-                stream.write(vec![Bytes::from_static(&[0; 4096])]).await.expect("no resets");
+                stream.write(vec![Bytes::from_static(&[0; 4096])]).await.expect("no resets are injected");
                 *count.borrow_mut() += 4096;
             }
         }
@@ -415,7 +416,7 @@ fn mail_of_a_pair_keeps_its_order_and_that_of_others_does_not() {
         let order: Rc<RefCell<Vec<(usize, u64)>>> = Rc::default();
         let mut boxes = mailboxes::<(usize, u64)>(3).into_iter();
         world.start(node, 3, |io| {
-            let mailbox = boxes.next().expect("one for each core");
+            let mailbox = boxes.next().expect("each core must have a mailbox");
             let order = order.clone();
             async move {
                 if io.core() > 0 {
@@ -444,25 +445,25 @@ fn the_ledger_knows_the_damage_until_it_is_overwritten() {
     let node = world.add_node();
     world.block_on(node, |io| async move {
         let file = durable_file(&io, 4).await;
-        file.write_durable_at(0, block_of(9)).await.expect("no faults");
+        file.write_durable_at(0, block_of(9)).await.expect("no I/O errors are injected");
     });
     world.set_faults(Faults { lost_write: 1.0, ..Faults::none() });
-    let reopened = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("there") };
+    let reopened = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") };
     let file = world.block_on(node, reopened);
     let lost = file.clone();
-    world.block_on(node, |_| async move { lost.write_durable_at(0, block_of(5)).await.expect("believed") });
+    world.block_on(node, |_| async move { lost.write_durable_at(0, block_of(5)).await.expect("the faulty write must report success") });
     assert_eq!(block_after(&world, node, 0), vec![9; BLOCK]);
     assert!(world.is_damaged(node, path(), 100..101));
     assert!(!world.is_damaged(node, path(), 4096..8192));
     world.set_faults(Faults::none());
     let moved = Path::new("/moved");
-    world.block_on(node, move |io| async move { io.rename(path(), moved).await.expect("no faults") });
+    world.block_on(node, move |io| async move { io.rename(path(), moved).await.expect("no I/O errors are injected") });
     assert_eq!(world.damage(node), [Damage { path: Some(moved.to_owned()), range: 0..4096 }]);
-    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(6)).await.expect("no faults") });
+    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(6)).await.expect("no I/O errors are injected") });
     assert!(world.damage(node).is_empty());
-    let sector = world.flip_bit(node, moved).expect("a page with content");
+    let sector = world.flip_bit(node, moved).expect("the file must have a non-empty page");
     assert!(world.is_damaged(node, moved, sector..sector + 1));
-    let content = world.file_content(node, moved).expect("there");
+    let content = world.file_content(node, moved).expect("the file must exist");
     assert_eq!(content[..BLOCK].iter().filter(|b| **b != 6).count(), 1);
 }
 
@@ -472,9 +473,9 @@ fn a_misdirected_write_damages_both_places() {
     let node = world.add_node();
     let file = world.block_on(node, |io| async move { durable_file(&io, 8).await });
     world.set_faults(Faults { misdirected_write: 1.0, ..Faults::none() });
-    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(1)).await.expect("believed") });
-    let content = world.file_content(node, path()).expect("there");
-    let at = content.chunks(BLOCK).position(|block| block[0] == 1).expect("it went somewhere") as u64;
+    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(1)).await.expect("the faulty write must report success") });
+    let content = world.file_content(node, path()).expect("the file must exist");
+    let at = content.chunks(BLOCK).position(|block| block[0] == 1).expect("the misdirected block must be somewhere in the file") as u64;
     assert_ne!(at, 0);
     assert!(world.is_damaged(node, path(), 0..1));
     assert!(world.is_damaged(node, path(), at * BLOCK as u64..at * BLOCK as u64 + 1));
@@ -488,11 +489,11 @@ fn a_full_disk_refuses_growth_and_has_room_again() {
     world.set_disk_capacity(node, 8 * BLOCK as u64);
     world.block_on(node, |io| async move {
         let file = durable_file(&io, 4).await;
-        let full = file.allocate(0, 9 * BLOCK as u64).await.expect_err("more than there is");
+        let full = file.allocate(0, 9 * BLOCK as u64).await.expect_err("the allocation exceeds the disk capacity");
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-        file.write_at(0, block_of(1)).await.expect("no growth");
-        io.remove_file(path()).await.expect("there");
-        assert_eq!(io.disk_space(Path::new("/")).await.expect("no faults").bytes_available, 8 * BLOCK as u64);
+        file.write_at(0, block_of(1)).await.expect("an overwrite must not need free space");
+        io.remove_file(path()).await.expect("the file must exist");
+        assert_eq!(io.disk_space(Path::new("/")).await.expect("no I/O errors are injected").bytes_available, 8 * BLOCK as u64);
     });
 }
 
@@ -502,22 +503,22 @@ fn a_machine_has_several_disks_each_with_its_own_room() {
     let node = world.add_node();
     world.mount_disk(node, Path::new("/mnt/two"), 4 * BLOCK as u64);
     world.block_on(node, |io| async move {
-        let space = async |path: &str| io.disk_space(Path::new(path)).await.expect("it is there");
-        let own = io.open(Path::new("/own"), OpenMode::Create).await.expect("made");
-        own.allocate(0, 9 * BLOCK as u64).await.expect("there is room");
-        let other = io.open(Path::new("/mnt/two/other"), OpenMode::Create).await.expect("made");
-        let full = other.allocate(0, 5 * BLOCK as u64).await.expect_err("more than there is");
+        let space = async |path: &str| io.disk_space(Path::new(path)).await.expect("the path must exist");
+        let own = io.open(Path::new("/own"), OpenMode::Create).await.expect("failed to create the file");
+        own.allocate(0, 9 * BLOCK as u64).await.expect("the disk must have free space");
+        let other = io.open(Path::new("/mnt/two/other"), OpenMode::Create).await.expect("failed to create the file");
+        let full = other.allocate(0, 5 * BLOCK as u64).await.expect_err("the allocation exceeds the disk capacity");
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-        other.allocate(0, 3 * BLOCK as u64).await.expect("there is room");
+        other.allocate(0, 3 * BLOCK as u64).await.expect("the disk must have free space");
         assert_eq!(space("/mnt/two").await.bytes_available, BLOCK as u64);
         assert_ne!(space("/mnt/two/other").await.id, space("/mnt").await.id);
-        let moved = io.rename(Path::new("/own"), Path::new("/mnt/two/own")).await.expect_err("another disk");
+        let moved = io.rename(Path::new("/own"), Path::new("/mnt/two/own")).await.expect_err("a rename across filesystems must fail");
         assert_eq!(moved.raw_os_error(), Some(libc::EXDEV));
     });
     world.crash(node, CrashKind::TotalPowerLoss);
     world.fill_disk_at(node, Path::new("/mnt/two"), 0);
     let left = world.block_on(node, |io| async move {
-        let left = async |path: &str| io.disk_space(Path::new(path)).await.expect("it is there").bytes_available;
+        let left = async |path: &str| io.disk_space(Path::new(path)).await.expect("the path must exist").bytes_available;
         (left("/mnt").await > 0, left("/mnt/two").await)
     });
     assert_eq!(left, (true, 0));
@@ -529,14 +530,14 @@ fn lengths_follow_writes_allocations_and_cuts() {
     let node = world.add_node();
     world.block_on(node, |io| async move {
         let file = durable_file(&io, 2).await;
-        file.write_at(0, block_of(7)).await.expect("no faults");
-        file.truncate(5000).await.expect("no faults");
-        let read = file.read_at(0, 4 * BLOCK).await.expect("no faults");
+        file.write_at(0, block_of(7)).await.expect("no I/O errors are injected");
+        file.truncate(5000).await.expect("no I/O errors are injected");
+        let read = file.read_at(0, 4 * BLOCK).await.expect("no I/O errors are injected");
         assert_eq!(read.len(), 5000);
-        file.truncate(100).await.expect("no faults");
-        file.allocate(0, 3 * BLOCK as u64).await.expect("no faults");
-        assert_eq!(file.len().await.expect("no faults"), 3 * BLOCK as u64);
-        let read = file.read_at(0, BLOCK).await.expect("no faults");
+        file.truncate(100).await.expect("no I/O errors are injected");
+        file.allocate(0, 3 * BLOCK as u64).await.expect("no I/O errors are injected");
+        assert_eq!(file.len().await.expect("no I/O errors are injected"), 3 * BLOCK as u64);
+        let read = file.read_at(0, BLOCK).await.expect("no I/O errors are injected");
         assert!(read[..100].iter().all(|b| *b == 7) && read[100..].iter().all(|b| *b == 0));
     });
 }
@@ -603,7 +604,7 @@ fn a_write_in_flight_at_a_kill_lands_whole_in_part_or_not() {
             let file = durable_file(&io, 1).await;
             let writer = io.clone();
             io.spawn(Class::Foreground, async move {
-                file.write_at(0, block_of(1)).await.expect("no faults");
+                file.write_at(0, block_of(1)).await.expect("no I/O errors are injected");
                 writer.sleep(Duration::from_secs(1)).await;
             });
             io.sleep(Duration::from_micros(2)).await;
@@ -616,12 +617,12 @@ fn a_write_in_flight_at_a_kill_lands_whole_in_part_or_not() {
             _ => part += 1,
         }
     }
-    assert!(whole > 10 && part > 10 && nothing > 10, "whole {whole}, part {part}, nothing {nothing}");
+    assert!(whole > 10 && part > 10 && nothing > 10, "the write was complete in {whole} seeds, torn in {part} and lost in {nothing}");
 }
 
 const MODEL_BLOCKS: usize = 8;
 
-/// What each block of a file may hold after a power loss: the last value that a flush covered, and all later.
+/// The values that each block may hold after a power loss: the last flushed value and all later ones.
 #[derive(Clone)]
 struct Allowed(Rc<RefCell<Vec<Vec<u8>>>>);
 
@@ -636,10 +637,10 @@ impl Allowed {
     }
 }
 
-/// Writes, cuts and flushes one file at random, noting before each operation what it may leave behind and
-/// after it what is certain.
+/// Randomly writes, truncates and flushes a file. Adds each operation's possible outcome to `allowed` beforehand, and
+/// narrows `allowed` once the outcome is durable.
 async fn scribble(io: Io, allowed: Allowed) {
-    let file = io.open(path(), OpenMode::ReadWrite).await.expect("there");
+    let file = io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist");
     loop {
         let block = io.random_u64() as usize % MODEL_BLOCKS;
         let value = (io.random_u64() % 250) as u8 + 1;
@@ -651,7 +652,7 @@ async fn scribble(io: Io, allowed: Allowed) {
             }
             1 => {
                 (block..MODEL_BLOCKS).for_each(|block| allowed.put(block, 0));
-                file.truncate(position).await.expect("cuts do not fail here");
+                file.truncate(position).await.expect("truncation must not fail in this test");
             }
             2 | 3 => {
                 allowed.put(block, value);
@@ -683,7 +684,7 @@ fn each_block_holds_what_was_flushed_or_something_later() {
             world.start(node, 1, |io| scribble(io, noted.clone()));
             world.run_for(Duration::from_micros(1000 + seed * 37 % 9000));
             world.crash(node, CrashKind::PowerLoss);
-            let mut content = world.file_content(node, path()).expect("its name is durable");
+            let mut content = world.file_content(node, path()).expect("a durably created file must survive");
             content.resize(MODEL_BLOCKS * BLOCK, 0);
             for (block, bytes) in content.chunks(BLOCK).enumerate() {
                 let values = allowed.0.borrow()[block].clone();
@@ -692,10 +693,10 @@ fn each_block_holds_what_was_flushed_or_something_later() {
                     .all(|sector| values.contains(&sector[0]) && sector.iter().all(|b| *b == sector[0]));
                 assert!(legal, "seed {seed}, round {round}, block {block}: {values:?}");
             }
-            // The next round begins with values that are certain.
+            // Start the next round with known contents.
             let whole = allowed.clone();
             world.block_on(node, |io| async move {
-                let file = io.open(path(), OpenMode::ReadWrite).await.expect("there");
+                let file = io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist");
                 for block in 0..MODEL_BLOCKS {
                     file.write_durable_at((block * BLOCK) as u64, block_of(100)).await.expect("errors are transient");
                     whole.0.borrow_mut()[block] = vec![100];
@@ -711,7 +712,7 @@ fn each_block_holds_what_was_flushed_or_something_later() {
 
 /// Throughput of the executor and the disk; run by hand: `--ignored --nocapture`.
 #[test]
-#[ignore = "a measurement, not a check"]
+#[ignore = "benchmark; run manually"]
 fn throughput() {
     let world = World::new(1, Faults::swarm(1, false));
     let node = world.add_node();
@@ -747,7 +748,7 @@ fn planned_errors_strike_the_operations_that_can_have_them() {
     let node = world.add_node();
     let first = world.disk_operations(node);
     let file = world.block_on(node, |io| async move { durable_file(&io, 4).await });
-    // The operations of the file's making are counted, and nothing else is.
+    // The operations that created the file have been counted.
     assert!(world.disk_operations(node) > first + 1);
     let fail = |code| {
         let next = world.disk_operations(node);
@@ -759,11 +760,11 @@ fn planned_errors_strike_the_operations_that_can_have_them() {
         world.block_on(node, move |_| async move { file.write_at(position, block_of(9)).await })
     };
     fail(libc::ENOSPC);
-    assert_eq!(code(write(0)), None, "what does not grow needs no space");
+    assert_eq!(code(write(0)), None, "an overwrite must not fail with ENOSPC");
     fail(libc::ENOSPC);
     assert_eq!(code(write(64 * BLOCK as u64)), Some(libc::ENOSPC));
     fail(libc::EMFILE);
-    assert_eq!(code(write(0)), None, "an open file has its descriptor");
+    assert_eq!(code(write(0)), None, "a write to an open file must not fail with EMFILE");
     fail(libc::EMFILE);
     let opened = world.block_on(node, |io| async move { io.open(path(), OpenMode::Read).await.map(drop) });
     assert_eq!(code(opened), Some(libc::EMFILE));
@@ -794,8 +795,8 @@ fn unreadable_sectors_are_read_again_once_they_are_written_unless_they_are_dead(
     assert!(world.make_unreadable(node, path(), 5000..5001, true));
     assert_eq!(try_all(&file), (true, false, false, false));
     world.crash(node, CrashKind::PowerLoss);
-    let file = world.block_on(node, |io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("there") });
-    assert_eq!(try_all(&file), (true, false, false, false), "the medium stays as it is");
+    let file = world.block_on(node, |io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") });
+    assert_eq!(try_all(&file), (true, false, false, false), "permanently bad sectors must survive a power loss");
 }
 
 #[test]
@@ -803,10 +804,10 @@ fn files_are_lost_and_shortened_on_the_medium() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.block_on(node, |io| async move { durable_file(&io, 4).await });
-    world.shorten_file(node, path(), 2 * BLOCK as u64).expect("it is there");
+    world.shorten_file(node, path(), 2 * BLOCK as u64).expect("the path must exist");
     world.crash(node, CrashKind::TotalPowerLoss);
     assert_eq!(world.file_content(node, path()).map(|content| content.len()), Some(2 * BLOCK));
-    world.lose_file(node, path()).expect("it is there");
+    world.lose_file(node, path()).expect("the path must exist");
     world.crash(node, CrashKind::TotalPowerLoss);
     assert_eq!(world.file_content(node, path()), None);
 }
@@ -818,13 +819,13 @@ fn a_total_power_loss_keeps_what_was_flushed_and_nothing_else() {
         let node = world.add_node();
         world.block_on(node, |io| async move {
             let file = durable_file(&io, 4).await;
-            file.write_durable_at(0, block_of(2)).await.expect("no faults");
-            file.write_at(BLOCK as u64, block_of(3)).await.expect("no faults");
-            file.write_at(8 * BLOCK as u64, block_of(3)).await.expect("no faults");
-            io.open(Path::new("/late"), OpenMode::Create).await.expect("no faults");
+            file.write_durable_at(0, block_of(2)).await.expect("no I/O errors are injected");
+            file.write_at(BLOCK as u64, block_of(3)).await.expect("no I/O errors are injected");
+            file.write_at(8 * BLOCK as u64, block_of(3)).await.expect("no I/O errors are injected");
+            io.open(Path::new("/late"), OpenMode::Create).await.expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::TotalPowerLoss);
-        let content = world.file_content(node, path()).expect("its name is durable");
+        let content = world.file_content(node, path()).expect("a durably created file must survive");
         assert_eq!(content.len(), 4 * BLOCK, "seed {seed}");
         assert!(content[..BLOCK].iter().all(|byte| *byte == 2) && content[BLOCK..].iter().all(|byte| *byte != 3));
         assert_eq!(world.file_content(node, Path::new("/late")), None);

@@ -1,6 +1,7 @@
-//! What blocks, and so is done on a thread of its own: above all looking up host names.
+//! Runs blocking work, mainly DNS lookups, on separate threads.
 //!
-//! A name server that is silent keeps a look-up for long. So all who want one name share one, and none keeps other names waiting.
+//! An unresponsive name server can stall a lookup for a long time. Concurrent requests for the same name therefore
+//! share one lookup, and each name gets its own thread.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use crate::io::Io;
 
-/// So many names may be looked up at once in the process.
+/// Maximum number of concurrent DNS lookups in the process.
 const MOST_LOOK_UPS: usize = 256;
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -19,10 +20,10 @@ type Answer = Arc<OnceLock<io::Result<Vec<SocketAddr>>>>;
 
 fn under_way() -> MutexGuard<'static, BTreeMap<String, Answer>> {
     static UNDER_WAY: Mutex<BTreeMap<String, Answer>> = Mutex::new(BTreeMap::new());
-    UNDER_WAY.lock().expect("no holder of the lock panics")
+    UNDER_WAY.lock().expect("the DNS lookup mutex must not be poisoned")
 }
 
-/// See [`Io::beside`].
+/// See [`Io::spawn_blocking`].
 pub(in crate::io) async fn beside<T: Send + 'static>(
     io: &Io,
     work: impl FnOnce() -> T + Send + 'static,

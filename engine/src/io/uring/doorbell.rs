@@ -1,8 +1,11 @@
-//! How one core wakes a task of another.
+//! Waking a task from another core.
 //!
-//! The waker is handed over, never used on a foreign thread: the owner's pump wakes it. The invariant: a
-//! core that has announced its sleep and then found no waker is signalled by whoever hands one over later.
-//! Each side writes its own flag, then a full fence, then reads the other's, so at least one sees the other.
+//! A waker is never invoked on a foreign thread. It is queued for the core that owns the task, whose reactor invokes
+//! it.
+//!
+//! Invariant: if a core announces that it will sleep and then finds no queued waker, the next core that queues one
+//! signals it. Each side writes its own flag, issues a full fence and reads the other's flag, so at least one side sees
+//! the other.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
@@ -11,13 +14,13 @@ use std::task::Waker;
 
 use crate::io::ring::system;
 
-/// One core's doorbell.
+/// The queue through which other cores wake one core's tasks.
 pub(super) struct Doorbell {
-    /// The event counter that the core's ring watches.
+    /// The eventfd that the core's ring polls.
     event: OwnedFd,
     asleep: AtomicBool,
     has_wakers: AtomicBool,
-    /// `None` once the core has ended.
+    /// Wakers queued by other cores, or `None` once this core has shut down.
     wakers: Mutex<Option<Vec<Waker>>>,
 }
 
@@ -31,16 +34,16 @@ impl Doorbell {
         }
     }
 
-    /// Another descriptor of the event counter.
+    /// Returns a duplicate of the eventfd descriptor.
     pub(super) fn event(&self) -> std::io::Result<OwnedFd> {
         self.event.try_clone()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Option<Vec<Waker>>> {
-        self.wakers.lock().expect("no holder of a doorbell's lock panics")
+        self.wakers.lock().expect("the remote waker mutex must not be poisoned")
     }
 
-    /// Hands over a waker of one of the core's tasks and wakes the core if it sleeps. From any core.
+    /// Queues the waker of one of this core's tasks, and wakes the core if it is asleep. May be called from any core.
     pub(super) fn ring(&self, waker: Waker) {
         match self.lock().as_mut() {
             Some(wakers) => wakers.push(waker),
@@ -48,25 +51,26 @@ impl Doorbell {
         }
         self.has_wakers.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        // The swap leaves one signal to one of several who find it asleep.
+        // The swap ensures that only one of several concurrent callers signals the core.
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::Relaxed) {
             system::signal(self.event.as_fd());
         }
     }
 
-    /// Announces the owner's sleep; false if there is a waker to be taken first.
+    /// Announces that the owning core is about to sleep. Returns false if wakers are queued, in which case it must not
+    /// sleep.
     pub(super) fn fall_asleep(&self) -> bool {
         self.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         !self.has_wakers.load(Ordering::Relaxed)
     }
 
-    /// Takes the announcement back.
+    /// Marks the owning core as awake.
     pub(super) fn awake(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }
 
-    /// Wakes, on the owner's thread, all that were handed over; how many.
+    /// Invokes all queued wakers and returns their number. Must be called on the owning core.
     pub(super) fn answer(&self, spare: &mut Vec<Waker>) -> usize {
         if !self.has_wakers.load(Ordering::Relaxed) || !self.has_wakers.swap(false, Ordering::Acquire) {
             return 0;
@@ -79,7 +83,7 @@ impl Doorbell {
         count
     }
 
-    /// Takes no more wakers; gives the ones left.
+    /// Stops accepting wakers and returns those still queued.
     pub(super) fn close(&self) -> Option<Vec<Waker>> {
         self.lock().take()
     }

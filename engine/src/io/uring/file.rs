@@ -1,4 +1,4 @@
-//! Files, all opened for direct I/O.
+//! File operations of the io_uring backend. All files are opened for direct I/O.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use crate::io::buffer::Buffer;
 use crate::io::ring::op::{self, Op};
 use crate::io::ring::system;
 
-/// Most bytes that Linux reads or writes at once.
+/// Maximum number of bytes that Linux transfers in one read or write.
 const MOST_AT_ONCE: usize = 0x7fff_f000;
 
 /// An open file; clones share it.
@@ -39,7 +39,7 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
     Ok(UringFile { core: core.clone(), file: Rc::new(fs::File::from(opened)) })
 }
 
-/// Says what EINVAL means at an open: a filesystem without direct I/O.
+/// Replaces EINVAL from `open` with an error explaining that the filesystem does not support direct I/O.
 fn explain_direct(error: io::Error, path: &Path) -> io::Error {
     if error.raw_os_error() != Some(libc::EINVAL) {
         return error;
@@ -52,19 +52,19 @@ fn explain_direct(error: io::Error, path: &Path) -> io::Error {
 }
 
 impl UringFile {
-    /// Fills `buffer`, or less.
+    /// Performs a single read into `buffer`. The read may be short.
     pub(in crate::io) async fn read_once(&self, position: u64, buffer: Buffer) -> (io::Result<usize>, Buffer) {
-        assert!(buffer.len() <= MOST_AT_ONCE, "a read of less than 2 GiB");
+        assert!(buffer.len() <= MOST_AT_ONCE, "a single read must be smaller than 2 GiB");
         let file = descriptor(&self.file);
         match self.core.start(Op::Read { file, position, buffer }).await {
             (result, Op::Read { buffer, .. }) => (result, buffer),
-            _ => unreachable!("an operation comes back as it went"),
+            _ => unreachable!("the ring must return the operation that was submitted"),
         }
     }
 
-    /// Writes `bytes`, or less; to stable storage if `durable`.
+    /// Performs a single write, which may be short. With `durable`, completes only when the data is on stable storage.
     pub(in crate::io) async fn write_once(&self, position: u64, bytes: Bytes, durable: bool) -> io::Result<usize> {
-        assert!(bytes.len() <= MOST_AT_ONCE, "a write of less than 2 GiB");
+        assert!(bytes.len() <= MOST_AT_ONCE, "a single write must be smaller than 2 GiB");
         let file = descriptor(&self.file);
         self.core.start(Op::Write { file, position, bytes, durable }).await.0
     }
@@ -80,8 +80,8 @@ impl UringFile {
         done.map(drop).map_err(|error| match error.raw_os_error() {
             Some(libc::EOPNOTSUPP) => io::Error::new(
                 error.kind(),
-                "the filesystem cannot reserve room for a file (fallocate), as ext2 and ext3 cannot; put the data directory \
-                 on ext4 or XFS",
+                "the filesystem does not support preallocating files (fallocate), as is the case for ext2 \
+                 and ext3; put the data directory on ext4 or XFS",
             ),
             _ => error,
         })

@@ -1,4 +1,4 @@
-//! Listeners and streams (TCP, without Nagle's delay).
+//! TCP listeners and streams of the io_uring backend. Nagle's algorithm is disabled.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use super::{Core, UringIo, descriptor};
 use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, Peer};
 use crate::io::ring::system;
 
-/// A port that is in use is tried so often again, so far apart.
+/// Number of times that binding a port in use is retried, `BIND_PAUSE` apart.
 const BIND_TRIES: u32 = 150;
 const BIND_PAUSE: Duration = Duration::from_millis(20);
 
@@ -25,7 +25,8 @@ pub struct UringListener {
 
 /// See [`crate::io::Io::listen`]. The address may be in TIME_WAIT (SO_REUSEADDR).
 ///
-/// A port that is in use is waited for: the kernel takes a dead process's rings down after its end, and their accepts hold its ports.
+/// Retries for 3 s if the port is in use. The kernel tears down a process's rings after it exits, and their pending
+/// accepts hold its ports until then.
 #[allow(clippy::disallowed_methods, reason = "this is where Io opens sockets")]
 pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<UringListener> {
     let mut socket = TcpListener::bind(address);
@@ -34,7 +35,7 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
             break;
         }
         if tries == 0 {
-            tracing::info!("{address} is in use: waiting up to {:?} for it", BIND_PAUSE * BIND_TRIES);
+            tracing::info!("{address} is in use: waiting up to {:?} for it to become free", BIND_PAUSE * BIND_TRIES);
         }
         io.sleep(BIND_PAUSE).await;
         socket = TcpListener::bind(address);
@@ -64,10 +65,10 @@ impl UringListener {
     pub(crate) async fn accept(&self) -> io::Result<(UringStream, SocketAddr)> {
         let op = Op::Accept { socket: descriptor(&self.socket), peer: Peer::new() };
         let (result, Op::Accept { peer, .. }) = self.core.start(op).await else {
-            unreachable!("an operation comes back as it went");
+            unreachable!("the ring must return the operation that was submitted");
         };
         let socket = TcpStream::from(op::opened(result?));
-        // A connection that is already reset refuses options; its reader finds out.
+        // This fails if the connection has already been reset, which the first read will report.
         let _ = socket.set_nodelay(true);
         Ok((UringStream { core: self.core.clone(), socket: Rc::new(socket) }, peer.address()))
     }
@@ -85,15 +86,15 @@ pub struct UringStream {
     socket: Rc<TcpStream>,
 }
 
-/// A connection between two cores.
+/// A connection that is being moved from one core to another.
 pub struct DetachedUringStream(TcpStream);
 
 impl UringStream {
-    /// Reads up to `most` bytes into the spare capacity of `buffer`.
+    /// Reads up to `max` bytes into the spare capacity of `buffer`.
     pub(in crate::io) async fn read_once(&self, buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
         let op = Op::Receive { socket: descriptor(&self.socket), buffer, most };
         let (result, Op::Receive { mut buffer, .. }) = self.core.start(op).await else {
-            unreachable!("an operation comes back as it went");
+            unreachable!("the ring must return the operation that was submitted");
         };
         if let Ok(received) = result {
             op::extend_received(&mut buffer, received);
@@ -101,24 +102,24 @@ impl UringStream {
         (result, buffer)
     }
 
-    /// Writes `chunks`, none of them empty, or less.
+    /// Performs a single send, which may write only a prefix of `chunks`. No chunk may be empty.
     pub(in crate::io) async fn write_once(&self, chunks: Vec<Bytes>) -> (io::Result<usize>, Vec<Bytes>) {
-        assert!(!chunks.is_empty(), "a write has something to write");
+        assert!(!chunks.is_empty(), "a socket write needs at least one chunk");
         debug_assert!(MAX_CHUNKS <= libc::UIO_MAXIOV as usize);
         match self.core.start(Op::send(descriptor(&self.socket), chunks)).await {
             (result, Op::Send { chunks, .. }) => (result, chunks),
-            _ => unreachable!("an operation comes back as it went"),
+            _ => unreachable!("the ring must return the operation that was submitted"),
         }
     }
 
-    /// Writes a first part of `slices` without a wait, or nothing.
+    /// Writes as much of `slices` as possible without blocking. Returns the byte count, which may be 0.
     pub(in crate::io) fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
         system::send_at_once(self.socket.as_fd(), slices)
     }
 
     /// See [`crate::io::Stream::shutdown`].
     pub(crate) fn shutdown(&self) {
-        // A connection that is gone already has nothing to end.
+        // An error means that the connection is already closed.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
@@ -132,7 +133,7 @@ impl UringStream {
         system::unread_bytes(self.socket.as_fd())
     }
 
-    /// See [`crate::io::Stream::detach`]. An operation whose future was dropped counts as a use until it ends.
+    /// See [`crate::io::Stream::detach`]. An operation whose future was dropped prevents detaching until it completes.
     pub(crate) fn detach(self) -> Option<DetachedUringStream> {
         Rc::try_unwrap(self.socket).ok().map(DetachedUringStream)
     }

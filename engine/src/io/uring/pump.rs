@@ -1,11 +1,12 @@
-//! The task that drives a core's ring, timers and doorbell, and puts the core to sleep.
+//! The reactor: the task that drives a core's ring, timers and cross-core wake-ups, and puts the core to sleep.
 //!
-//! The pump stands in the foreground's queue: each round of ready tasks is followed by one turn of the pump,
-//! so that all they queued goes to the kernel in one system call. When nothing has happened for a while and no task is
-//! ready in any queue, the thread waits in the kernel for the ring's next completion. glommio would park it on a ring of
-//! its own instead, and Linux tells one ring of what another has completed only after a grace period of RCU: 15 ms.
-//! The order before sleep is the invariant: announce (the doorbell rings), then look once more, inside the kernel too,
-//! then sleep.
+//! The reactor runs in the foreground queue, once after each round of runnable tasks, so all their operations are
+//! submitted in one system call. When the core has been idle for a while and no queue has a runnable task, the thread
+//! blocks in the kernel until the ring's next completion. glommio would park the thread on its own ring instead, but
+//! Linux notifies one ring of another's completions only after an RCU grace period (15 ms).
+//!
+//! Invariant: the core first announces that it will sleep, so that other cores signal it; then checks for events once
+//! more, including in the kernel; and only then sleeps.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -17,14 +18,14 @@ use super::{Core, timers};
 use crate::io::ring::op::Op;
 use crate::io::ring::system;
 
-/// How many rounds of the other tasks the pump waits for, seeing nothing, before it prepares to sleep.
+/// Number of idle scheduler rounds that the reactor waits before it prepares to sleep.
 const IDLE_ROUNDS: u32 = 1;
-/// Queues besides the pump's own.
+/// Number of task queues other than the foreground queue, in which the reactor runs.
 pub(super) const OTHER_QUEUES: usize = 4;
-/// When a doorbell that the kernel had no memory to watch is tried again.
+/// Delay before polling the wake-up eventfd again after the kernel ran out of memory.
 const DOORBELL_RETRY: Duration = Duration::from_millis(10);
 
-/// Drives the core's ring until the core has ended.
+/// Drives the core's ring until the core shuts down.
 pub(super) async fn pump(core: Rc<Core>, patrol: Rc<Patrol>) {
     let mut spare = Vec::new();
     while !core.ended.get() {
@@ -37,7 +38,7 @@ pub(super) async fn pump(core: Rc<Core>, patrol: Rc<Patrol>) {
     }
 }
 
-/// Goes round until nothing has happened for a while.
+/// Polls for events, yielding to other tasks in between, until the core has been idle for the spin duration.
 async fn work(core: &Core, spare: &mut Vec<Waker>) {
     let spin_ns = core.spin.as_nanos() as u64;
     let mut idle_rounds = 0;
@@ -59,7 +60,7 @@ async fn work(core: &Core, spare: &mut Vec<Waker>) {
     }
 }
 
-/// One turn of everything; whether anything happened or is left to do.
+/// Processes cross-core wake-ups, the ring and timers once. Returns true if there were events or submissions remain.
 fn round(core: &Core, spare: &mut Vec<Waker>) -> bool {
     let answered = core.doorbells[core.index].answer(spare);
     let turn = core.ring.turn(false);
@@ -67,7 +68,7 @@ fn round(core: &Core, spare: &mut Vec<Waker>) -> bool {
     answered + turn.submitted + turn.completed + fired > 0 || turn.unsubmitted
 }
 
-/// Blocks the thread until something happens, unless something has already.
+/// Blocks the thread until the next event, unless one is already pending.
 fn sleep(core: &Core, spare: &mut Vec<Waker>) {
     let doorbell = &core.doorbells[core.index];
     let quiet = doorbell.fall_asleep();
@@ -80,15 +81,15 @@ fn sleep(core: &Core, spare: &mut Vec<Waker>) {
     doorbell.awake();
 }
 
-/// Enters the kernel once more before sleep; whether that brought anything.
+/// Enters the kernel one last time before sleeping. Returns true if there is work to do.
 fn settle(core: &Core, spare: &mut Vec<Waker>) -> bool {
     let turn = core.ring.turn(true);
     turn.completed > 0 || turn.unsubmitted || core.timers.fire() > 0 || core.doorbells[core.index].answer(spare) > 0
 }
 
-/// Has a completion arrive whenever another core signals this one, for ever.
+/// Polls the wake-up eventfd forever, so that a signal from another core produces a completion on this core's ring.
 pub(super) async fn hear_doorbell(core: Rc<Core>) {
-    let event = Rc::new(core.doorbells[core.index].event().expect("a descriptor for the doorbell"));
+    let event = Rc::new(core.doorbells[core.index].event().expect("failed to duplicate the core's wake-up eventfd"));
     loop {
         match core.ring.start(Op::Readable { event: event.clone() }).await.0 {
             Ok(_) => system::reset(&event),
@@ -97,18 +98,18 @@ pub(super) async fn hear_doorbell(core: Rc<Core>) {
     }
 }
 
-/// One task in each of the other queues. When all have run, so has everything that was ready there before, while the pump
-/// gave way to them whatever their shares.
+/// Lets the reactor wait until every runnable task in the other queues has run, regardless of CPU shares. It wakes a
+/// marker task at the back of each queue and waits for all the markers to run.
 #[derive(Default)]
 pub(super) struct Patrol {
-    /// Those that have not run since they were asked.
+    /// Number of marker tasks that have not run since they were woken.
     missing: Cell<usize>,
     tasks: [RefCell<Option<Waker>>; OTHER_QUEUES],
     pump: RefCell<Option<Waker>>,
 }
 
 impl Patrol {
-    /// Stands in a queue, for ever.
+    /// The marker task for the queue with index `queue`. Never completes.
     pub(super) async fn stand(self: Rc<Patrol>, place: usize) {
         poll_fn(|cx| {
             let was_asked = self.tasks[place].replace(Some(cx.waker().clone())).is_none();
@@ -128,7 +129,7 @@ impl Patrol {
     async fn has_been_round(&self) {
         self.missing.set(OTHER_QUEUES);
         for task in &self.tasks {
-            // One that has not stood yet is about to run for the first time.
+            // A marker without a waker is already scheduled for its first run.
             if let Some(waker) = task.take() {
                 waker.wake();
             }

@@ -1,4 +1,4 @@
-//! Starting and ending the cores.
+//! Startup and shutdown of the core threads.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -17,39 +17,40 @@ use super::{Core, Counted, Queues, RandomNumbers, Tasks, UringIo};
 use crate::io::ring::{Ring, system};
 use crate::io::{Class, Io};
 
-/// Memory that each executor of glommio's locks for reads and writes of its own, of which there are none.
+/// Bytes that each glommio executor locks for its own I/O buffers, which are never used.
 const EXECUTOR_MEMORY: usize = 64 << 10;
 /// Depth of glommio's own rings, which nothing uses.
 const EXECUTOR_DEPTH: usize = 256;
-/// When glommio preempts a queue: never. If its timer fires before the first queue of a round has run,
-/// glommio 0.9 takes the round for idle and sleeps although tasks are ready (`run_task_queues` breaks off,
-/// `park` counts only events that woke a task). A core then hangs until something else interrupts it, which
-/// a timer of 2 ms reached within seconds on a busy machine. The pump gives way after each round instead,
-/// and long work is to call [`Io::yield_now`].
+/// glommio's preemption interval, set so high that it effectively never fires.
+///
+/// If the timer fires before the first queue of a round has run, glommio 0.9 considers the round idle and sleeps
+/// although tasks are runnable (`run_task_queues` returns early, and `park` counts only events that woke a task). The
+/// core then hangs until the next interrupt. With a 2 ms timer this happened within seconds on a busy machine. Instead,
+/// the reactor yields after each round, and long-running work must call [`Io::yield_now`].
 const PREEMPT: Duration = Duration::from_secs(24 * 3600);
-/// What a core's rings lock in memory: three cores start with 4 MiB, and not with 2.
+/// Estimated locked memory for one core's rings, in bytes. Three cores start with a 4 MiB limit but not with 2 MiB.
 const LOCKED_BYTES: u64 = 3 << 19;
-/// How long the operations of a core that ends may take to complete.
+/// How long a core waits at shutdown for its operations in flight, in nanoseconds.
 const CLOSE_PATIENCE_NS: u64 = 60_000_000_000;
 
-/// One core to be started.
+/// The configuration of one core thread.
 #[derive(Debug, Clone)]
 pub struct CoreSpec {
-    /// The thread's name, at most 15 bytes of it are shown by Linux.
+    /// The thread name. Linux truncates it to 15 bytes.
     pub name: String,
-    /// The processor that it is pinned to; several cores may share one. `None`: wherever Linux puts it.
+    /// The CPU to pin the thread to, or `None` to leave it unpinned. Several cores may share a CPU.
     pub cpu: Option<usize>,
-    /// How long the core looks for events before it sleeps. It buys latency with processor time; zero for none.
+    /// How long the core busy-polls before sleeping, which trades CPU time for latency. Zero disables busy-polling.
     pub spin: Duration,
-    /// Places in the ring's submission queue: how many operations go to the kernel in one call at most.
+    /// Size of the submission queue: the maximum number of operations submitted per system call.
     pub submission_entries: u32,
-    /// Places in the ring's completion queue: how many operations are under way at once at most. Each idle
-    /// connection that is read from takes one. Linux allows 65 536.
+    /// Size of the completion queue: the maximum number of operations in flight. Each idle connection uses one entry
+    /// for its pending read. Linux allows up to 65,536.
     pub completion_entries: u32,
 }
 
 impl CoreSpec {
-    /// A core with the usual ring.
+    /// Creates a core configuration with the default ring sizes.
     pub fn new(name: impl Into<String>, cpu: Option<usize>, spin: Duration) -> CoreSpec {
         CoreSpec { name: name.into(), cpu, spin, submission_entries: 512, completion_entries: 32 << 10 }
     }
@@ -58,54 +59,55 @@ impl CoreSpec {
 /// Why the cores could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A processor that this process may not run on.
+    /// A requested CPU is not in the process's affinity mask.
     #[error(
-        "core {core} cannot run on processor {cpu}: this process may use {available:?}; choose among these or widen its cpuset"
+        "core {core} cannot run on CPU {cpu}: this process may use {available:?}; choose among these or \
+         widen its cpuset"
     )]
     Processor {
         /// The core's index.
         core: usize,
-        /// The processor asked for.
+        /// The requested CPU.
         cpu: usize,
-        /// The ones there are.
+        /// The CPUs that the process may use.
         available: Vec<usize>,
     },
-    /// io_uring is switched off or filtered.
+    /// io_uring is disabled, or blocked by a seccomp filter.
     #[error(
         "io_uring is not available ({0}): set kernel.io_uring_disabled=0, and allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile"
     )]
     Forbidden(#[source] io::Error),
-    /// The kernel lacks what the ring needs.
+    /// The kernel does not support the required io_uring features.
     #[error("the kernel is too old ({0}): Linux 6.1 or later is needed for io_uring with deferred task work")]
     Kernel(#[source] io::Error),
-    /// Too little memory may be locked.
+    /// The locked memory limit (RLIMIT_MEMLOCK) is too low.
     #[error(
         "only {limit} bytes may be locked in memory, {needed} are needed: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=)"
     )]
     LockedMemory {
         /// The limit in bytes.
         limit: u64,
-        /// What is needed, in bytes.
+        /// The required amount of locked memory, in bytes.
         needed: u64,
     },
-    /// Any other error of the system.
+    /// Any other operating system error.
     #[error("core {core} could not be started: {source}")]
     System {
         /// The core's index.
         core: usize,
-        /// What the system said.
+        /// The underlying operating system error.
         source: io::Error,
     },
 }
 
-/// Starts one thread for each of `cores`, runs `main` on each, and returns when all have ended. Tasks that a
-/// core's main leaves behind are dropped with the core. From its call on, SIGTERM and SIGINT end
-/// [`Io::terminated`] rather than the process.
+/// Spawns a thread for each of `cores`, runs `main` on each, and returns when all have finished. When a core's `main`
+/// returns, its remaining tasks are dropped. Once this is called, SIGTERM and SIGINT complete [`Io::terminated`]
+/// instead of killing the process.
 ///
-/// A panic on any core aborts the process: half a broker must not go on.
+/// A panic on any core aborts the process, because a broker must not continue with only some of its cores.
 ///
 /// # Errors
-/// If a core cannot be started; then no main has run.
+/// Fails if any core cannot be started. In that case `main` has not run on any core.
 pub fn run<F, Fut>(cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
 where
     F: Fn(Io) -> Fut + Clone + Send + 'static,
@@ -121,7 +123,7 @@ where
     let doorbells: Arc<[Doorbell]> = (0..cores.len()).map(doorbell).collect::<Result<Vec<_>, _>>()?.into();
     let (report, reports) = mpsc::channel();
     let mut threads = Vec::new();
-    // Dropped without a word if a core fails: then those that wait for it end.
+    // If a core fails, these senders are dropped unused, which makes the waiting cores exit.
     let mut starts = Vec::new();
     for (index, spec) in cores.into_iter().enumerate() {
         let (start, started) = mpsc::channel();
@@ -135,7 +137,7 @@ where
     if ready.is_ok() {
         for start in &starts {
             // A core that has reported success waits for this.
-            start.send(()).expect("a core waits for its start");
+            start.send(()).expect("an initialised core must be waiting for the start signal");
         }
     }
     drop(starts);
@@ -145,7 +147,8 @@ where
     ready.map_err(|error| of_locked_memory(error, needed))
 }
 
-/// The kernel and glommio say in several ways that too little may be locked, or only that there is no memory.
+/// Attributes `error` to RLIMIT_MEMLOCK if that limit is too low. The kernel and glommio report this condition in
+/// several ways, including a plain ENOMEM.
 fn of_locked_memory(error: StartError, needed: u64) -> StartError {
     let limit = system::most_locked_memory();
     match &error {
@@ -158,7 +161,7 @@ fn of_locked_memory(error: StartError, needed: u64) -> StartError {
     }
 }
 
-/// What a core's thread is given.
+/// The arguments passed to a new core thread.
 struct Place {
     index: usize,
     spec: CoreSpec,
@@ -180,15 +183,14 @@ where
     system::with_signals_blocked(|| std::thread::Builder::new().name(name).spawn(body))
 }
 
-/// Runs `body` on a thread of its own beside the cores: pinned to `processor` if one is named, and after the cores where
-/// both want to run.
+/// Runs `body` on a new thread with a lower priority than the cores, pinned to `cpu` if one is given.
 ///
 /// # Errors
-/// If the system has no thread for it.
+/// Fails if the thread cannot be spawned.
 pub fn spawn_beside(name: &str, processor: Option<usize>, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let body = move || {
         if let Some(id) = processor {
-            // Elsewhere it is as well off: it only sleeps and reads.
+            // A failure to pin is harmless, because the thread only sleeps and reads.
             core_affinity::set_for_current(core_affinity::CoreId { id });
         }
         system::lower_priority();
@@ -201,23 +203,23 @@ thread_local! {
     static ABORTS_ON_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
-/// How long a panic may be told.
+/// Time allowed for printing a panic message before the process is killed.
 const SECONDS_TO_REPORT: u32 = 5;
 
-/// Has a panic on a core's thread end the process where it happens, before anything unwinds: the ring's
-/// memory must outlive its operations, and a core dump should show the place.
+/// Installs a panic hook that aborts the process, without unwinding, when a core thread panics. The ring's memory must
+/// outlive its operations, and a core dump should show the panic site.
 fn abort_on_panic() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if ABORTS_ON_PANIC.get() {
-                // Whoever reads what is told may stand still, and the process with it.
+                // Printing blocks if the reader of stderr has stalled, which would hang the process.
                 system::end_within(SECONDS_TO_REPORT);
             }
             report(panic);
             if ABORTS_ON_PANIC.get() {
-                // Written again and past a test's output capture, which the end of the process would lose.
+                // Print again directly to stderr, because the abort discards a test's captured output.
                 let thread = std::thread::current();
                 let name = thread.name().unwrap_or("?");
                 let _ = writeln!(io::stderr(), "core thread {name}: {panic}\naborting the process");
@@ -244,7 +246,7 @@ where
     F: Fn(Io) -> Fut,
     Fut: Future<Output = ()> + 'static,
 {
-    // The ring comes first: it says what the kernel lacks, where glommio would panic.
+    // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
     let prepared = pin(&place).and_then(|()| make_ring(&place)).and_then(|ring| Ok((ring, make_executor(&place)?)));
     let (ring, executor) = match prepared {
         Ok(prepared) => prepared,
@@ -261,7 +263,7 @@ where
     executor.run(live(place, ring, main));
 }
 
-/// Pins the thread to its processor. Glommio would look for that in /sys, which not every container has, and panic.
+/// Pins the thread to its CPU. glommio's own pinning reads /sys and panics in containers that do not mount it.
 fn pin(place: &Place) -> Result<(), StartError> {
     let is_pinned = place.spec.cpu.is_none_or(|id| core_affinity::set_for_current(core_affinity::CoreId { id }));
     match is_pinned {
@@ -294,7 +296,7 @@ fn make_executor(place: &Place) -> Result<LocalExecutor, StartError> {
     })
 }
 
-/// A core's life inside its executor.
+/// Runs a core inside its executor, from setup to shutdown.
 async fn live<F, Fut>(place: Place, ring: Ring, main: F)
 where
     F: Fn(Io) -> Fut,
@@ -314,7 +316,7 @@ where
         ended: Cell::new(false),
     });
     let foreground = core.queues.of(Class::Foreground);
-    let just_made = "the queue was just made";
+    let just_made = "the task queue was just created";
     let patrol = Rc::new(Patrol::default());
     let others: [Class; OTHER_QUEUES] = [Class::Replication, Class::CatchUp, Class::Background, Class::Upkeep];
     let mut helpers = Vec::new();
@@ -331,7 +333,7 @@ where
     };
     let life = Counted::new(&core, life, None);
     glommio::spawn_local_into(life, foreground).expect(just_made).detach();
-    // The executor looks at this future again only when nothing is ready, which is when the pump has ended.
+    // The executor polls this future again only when no task is runnable, which is after the reactor has exited.
     glommio::spawn_local_into(pump(core.clone(), patrol), foreground).expect(just_made).await;
 
     for helper in helpers {
@@ -341,7 +343,7 @@ where
     drop(core.doorbells[core.index].close());
 }
 
-/// Drops all tasks of the core, and those that they start while they go.
+/// Drops all tasks on the core, including any that are spawned while they are being dropped.
 async fn end_tasks(core: &Core) {
     core.stopping.set(true);
     core.tasks.cancel_all();
@@ -376,14 +378,14 @@ mod tests {
     fn a_panic_ends_the_process_also_if_nobody_reads_of_it() {
         if std::env::var_os(IS_CHILD).is_some() {
             let spec = CoreSpec::new("panics", None, Duration::ZERO);
-            run(vec![spec], |_| async { panic!("as planned") }).expect("it does not come back");
+            run(vec![spec], |_| async { panic!("intentional test panic") }).expect("the core must start");
         }
-        let (_reader, mut writer) = io::pipe().expect("a pipe");
-        writer.write_all(&[b' '; 64 << 10]).expect("this much a pipe holds");
-        let name = std::thread::current().name().expect("a test has a name").to_owned();
-        let mut child = Command::new(std::env::current_exe().expect("this test"));
+        let (_reader, mut writer) = io::pipe().expect("failed to create a pipe");
+        writer.write_all(&[b' '; 64 << 10]).expect("a pipe must hold 64 KiB");
+        let name = std::thread::current().name().expect("a test thread must have a name").to_owned();
+        let mut child = Command::new(std::env::current_exe().expect("failed to locate the test binary"));
         child.args([&name, "--exact", "--nocapture"]).env(IS_CHILD, "").stdout(Stdio::null()).stderr(writer);
-        let status = child.status().expect("it runs");
+        let status = child.status().expect("failed to run the child process");
         assert_eq!(status.signal(), Some(libc::SIGALRM), "{status}");
     }
 }

@@ -1,6 +1,6 @@
-//! Timers of a core, fired by its pump.
+//! Per-core timers, fired by the reactor.
 //!
-//! They are the ring's rather than glommio's, which looks at its own only when it parks or preempts.
+//! They are driven by the core's ring, because glommio checks its own timers only when it parks or preempts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ impl Timers {
         self.sleepers.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Wakes all whose deadline has passed, in order; how many.
+    /// Wakes the tasks whose deadline has passed, in deadline order, and returns their number.
     pub(super) fn fire(&self) -> usize {
         let Some(first) = self.first() else { return 0 };
         let now = system::monotonic_ns();
@@ -48,7 +48,7 @@ impl Timers {
     }
 }
 
-/// Takes the sleeper out if its future is dropped.
+/// Removes a timer when its future is dropped.
 struct Sleeper {
     core: Rc<Core>,
     key: (u64, u64),
@@ -60,7 +60,7 @@ impl Drop for Sleeper {
     }
 }
 
-/// Completes once the monotonic clock shows `deadline` nanoseconds.
+/// Sleeps until the monotonic clock reaches `deadline`, in nanoseconds.
 pub(super) async fn sleep_until(core: &Rc<Core>, deadline: u64) {
     let number = core.timers.next.get();
     core.timers.next.set(number + 1);

@@ -1,10 +1,13 @@
-//! The journal's unit on disk: a group, all of it durable or none of it counted.
+//! The journal's on-disk format. A *commit group* is one journal write; it counts only if all of it is durable.
 //!
-//! A group is `header | payload | entries | previous group's entries | zeros to the block`, little-endian,
-//! with one CRC-32C over everything after the CRC field. Stale bytes of a recycled file never parse as one:
-//! the header names the journal, the file's sequence and the incarnation that the file drew at this use, and
-//! the CRC of the group before it. The previous group's entries are repeated so that a group which a bit
-//! destroyed still says whose offsets it held. This module does no I/O.
+//! Layout, little-endian: `header | payload | entries | previous group's entries | zero padding to the block size`. One
+//! CRC-32C covers everything between the CRC field and the padding.
+//!
+//! Stale bytes in a recycled file are never accepted as a commit group, because the header holds the journal id, the
+//! file's sequence number, a random incarnation for this use of the file, and the previous group's CRC. The previous
+//! group's entries are repeated so that recovery can tell which partitions and offsets a corrupt group held.
+//!
+//! This module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -15,76 +18,76 @@ use crate::protocol::Uuid;
 use crate::record::batch::{WORTH_COMBINING, batches};
 use crate::record::crc::concatenated;
 
-/// "CLJG" as it stands on disk.
+/// Magic number of a commit group: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");
-/// 2: an entry says when its batches were received, in the place of their leader epoch, which they have themselves. 3: it
-/// says after which cut of its log it was written.
+/// The journal format version. Version 2 replaced an entry's leader epoch, which the batches already carry, with their
+/// receive time. Version 3 added the log's truncation count.
 const VERSION: u16 = 3;
 /// The oldest version that is still read.
 const OLDEST_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 80;
 const CRC_FROM: usize = 12;
-/// Bytes of an entry.
+/// Encoded size of an entry in the current format, without its payload.
 pub(in crate::log) const ENTRY_BYTES: usize = 61;
-/// "CLJF": the header of a journal file.
+/// Magic number of a journal file header: the bytes "CLJF" on disk.
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"CLJF");
 const FILE_HEADER_BYTES: usize = 64;
-/// Of a [`FileSpan`] with its checksum.
+/// Encoded size of a [`FileSpan`], including its checksum.
 const FILE_SPAN_BYTES: usize = 13;
 
-/// Where a journal file's groups start: after two copies of its header.
+/// Byte position of the first commit group in a journal file, after the two copies of the file header.
 pub(crate) const FILE_GROUPS_START: u64 = 2 * BLOCK as u64;
 
-/// What ties a group to one use of one file of one journal.
+/// Identifies one use of a journal file, to distinguish current commit groups from stale ones in a recycled file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lineage {
-    /// The journal's random id, another in each start.
+    /// The journal's random id, regenerated at every startup.
     pub journal: [u8; 16],
-    /// Grows with each file that the journal begins.
+    /// The file's sequence number, which increases with each file that the journal starts.
     pub file_sequence: u64,
-    /// Random, drawn anew at each use of the file.
+    /// A random number, regenerated each time the file is reused.
     pub incarnation: u64,
 }
 
-/// What an entry does to its partition's log.
+/// The operation that a journal entry applies to its partition's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Record batches from `base_offset` up to `end_offset`.
+    /// Appends the record batches in the payload, which cover `base_offset..end_offset`.
     Append = 1,
-    /// The log now starts at `base_offset`; no payload.
+    /// Advances the log start offset to `base_offset`. Has no payload.
     LogStart = 2,
-    /// Record batches that are on stable storage in a segment; the payload is their [`crate::log::segment::extent::Extent`].
+    /// Appends batches that bypassed the journal and are already durable in a segment. The payload is their
+    /// [`super::direct::Extent`].
     Extent = 3,
-    /// What the log had at and above `end_offset` is cut off, and its segments at `base_offset`; no payload. See
-    /// [`crate::log::maintenance::truncation`].
+    /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See [`super::truncation`].
     Cut = 4,
 }
 
-/// One partition's part of a group.
+/// A journal entry: describes one operation on one partition within a commit group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// What it does.
+    /// The operation to apply to the partition's log.
     pub kind: EntryKind,
-    /// To which partition.
+    /// The partition that the entry applies to.
     pub id: PartitionId,
-    /// Grows each time that the partition moves to another journal.
+    /// The partition's owner epoch, which increases each time the partition moves to another journal.
     pub ownership: u64,
-    /// The first offset.
+    /// The first offset that the entry covers.
     pub base_offset: i64,
-    /// One past the last offset.
+    /// One past the last offset that the entry covers.
     pub end_offset: i64,
-    /// When the broker received the newest of the batches, in seconds since 1970; 0 if that is not known.
+    /// When the broker received the newest batch, in seconds since the Unix epoch; 0 if unknown.
     pub received_s: u32,
-    /// How often the log had been cut when it was written; of a cut its own number.
+    /// How many times the log had been truncated when the entry was written. A truncation entry counts itself.
     pub cut: u32,
-    /// Bytes of payload.
+    /// Length of the payload, in bytes.
     pub length: u32,
     /// CRC-32C of the payload.
     pub crc: u32,
 }
 
-/// What an entry of that version takes.
+/// Returns the encoded size of an entry in format `version`.
 const fn entry_bytes(version: u16) -> usize {
     if version > 2 { ENTRY_BYTES } else { ENTRY_BYTES - size_of::<u32>() }
 }
@@ -133,54 +136,55 @@ impl Entry {
     }
 }
 
-/// What the writer of a group knows beside its entries.
+/// The header fields that position a commit group in the journal's sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupPlace {
-    /// The file's lineage.
+    /// Identifies the journal file, and the use of it, that the commit group is written to.
     pub lineage: Lineage,
-    /// Grows by one with each group of the journal.
+    /// The commit group's sequence number, consecutive within a journal.
     pub sequence: u64,
-    /// Every group up to this sequence was durable when this one was made.
+    /// All commit groups up to this sequence number were durable when this one was built.
     pub synced_up_to: u64,
-    /// The CRC of the group before this one.
+    /// The CRC of the preceding commit group.
     pub previous_crc: u32,
 }
 
-/// A group that is being filled. Its payload is written once, in the buffer that goes to disk.
+/// A commit group under construction. Payloads are copied directly into the buffer that is written to disk.
 pub(crate) struct GroupBuilder {
     buffer: Buffer,
     entries: Vec<Entry>,
 }
 
 impl GroupBuilder {
-    /// An empty group, with room for about `expected` bytes before it has to move.
+    /// Creates an empty commit group with an initial buffer capacity of about `expected` bytes.
     pub(crate) fn new(expected: usize) -> GroupBuilder {
         let mut buffer = Buffer::with_capacity(expected.max(BLOCK));
         buffer.set_len(HEADER_BYTES);
         GroupBuilder { buffer, entries: Vec::new() }
     }
 
-    /// Whether nothing has been added.
+    /// Returns true if no entry has been added.
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries added.
     pub(crate) fn entries(&self) -> usize {
         self.entries.len()
     }
 
-    /// Bytes of its payloads.
+    /// Returns the total size of the payloads added, in bytes.
     pub(crate) fn payload_bytes(&self) -> usize {
         self.buffer.len() - HEADER_BYTES
     }
 
-    /// The group's size on disk as it stands.
+    /// Returns the current size on disk, including padding and the `previous_entries` repeated from the preceding
+    /// commit group.
     pub(crate) fn size(&self, previous_entries: usize) -> usize {
         round_up(self.buffer.len() + ENTRY_BYTES * (self.entries.len() + previous_entries))
     }
 
-    /// The group's size on disk if `more` payload bytes were added as one entry.
+    /// Returns the size on disk if one entry with `more` payload bytes were added.
     pub(crate) fn size_with(&self, more: usize, previous_entries: usize) -> usize {
         round_up(self.buffer.len() + more + ENTRY_BYTES * (self.entries.len() + 1 + previous_entries))
     }
@@ -188,7 +192,7 @@ impl GroupBuilder {
     /// Adds an entry with a copy of its payload, which `patch` may change in place before it is checksummed;
     /// `entry.length` and `entry.crc` are set here.
     pub(crate) fn push(&mut self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
-        assert!(entry.base_offset <= entry.end_offset, "{}: an entry's offsets go forward", entry.id);
+        assert!(entry.base_offset <= entry.end_offset, "{}: a journal entry's base offset must not exceed its end offset", entry.id);
         self.reserve(payload.len());
         let start = self.buffer.len();
         self.buffer.extend_from_slice(payload);
@@ -198,7 +202,8 @@ impl GroupBuilder {
         self.entries.push(entry);
     }
 
-    /// The checksum of the payload, of all entries. Small ones are passed again: that is faster.
+    /// Returns the CRC of all payloads. Combines the per-entry CRCs, unless the entries are so small that recomputing
+    /// is faster.
     fn payload_crc(&self) -> u32 {
         let payload = &self.buffer[HEADER_BYTES..];
         if payload.len() < self.entries.len() * WORTH_COMBINING {
@@ -219,9 +224,9 @@ impl GroupBuilder {
         self.buffer = roomier;
     }
 
-    /// Completes the group: its bytes, padded to blocks, and what it holds.
+    /// Completes the commit group: adds the entry directory, padding, header and CRC.
     pub(crate) fn finish(mut self, place: GroupPlace, previous: &[Entry]) -> Group {
-        assert!(place.synced_up_to < place.sequence, "a group is not durable before it is written");
+        assert!(place.synced_up_to < place.sequence, "a commit group cannot be durable before it is written");
         let payload_len = self.buffer.len() - HEADER_BYTES;
         let mut directory = Vec::with_capacity(ENTRY_BYTES * (self.entries.len() + previous.len()));
         for entry in self.entries.iter().chain(previous) {
@@ -243,7 +248,8 @@ impl GroupBuilder {
     }
 }
 
-/// The checksum of some batches, each of which knows its own; of other bytes they are passed.
+/// Returns the CRC-32C of `bytes`, reusing the CRCs stored in the batch headers. Trailing bytes that are not a batch
+/// are checksummed directly.
 pub(in crate::log) fn crc_of_batches(bytes: &[u8]) -> u32 {
     let (mut crc, mut at) = (0, 0);
     for batch in batches(bytes).map_while(Result::ok) {
@@ -271,32 +277,32 @@ fn write_header(buffer: &mut Buffer, place: GroupPlace, total: usize, payload: u
     header.put_u32_le(previous as u32);
 }
 
-/// A whole, checked group.
+/// One complete journal write, either just built or read back with a valid checksum.
 #[derive(Debug, Clone)]
 pub struct Group {
-    /// All of it, padded to blocks.
+    /// The encoded commit group, padded to the block size.
     pub bytes: Bytes,
-    /// Its checksum, which the next group names.
+    /// The commit group's CRC, which the next group's header repeats.
     pub crc: u32,
-    /// Where it stands.
+    /// The commit group's position in the journal's sequence.
     pub place: GroupPlace,
-    /// What it holds, in order.
+    /// The commit group's entries, in append order.
     pub entries: Vec<Entry>,
-    /// What the group before it held.
+    /// A copy of the preceding commit group's entries.
     pub previous: Vec<Entry>,
 }
 
-/// Why bytes are not a group.
+/// The reason that bytes could not be parsed as a commit group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NotAGroup {
-    /// Nothing of this use of the file: zeros, or what an earlier use left.
+    /// The bytes are zeros or were left by an earlier use of the file.
     Stale,
-    /// A header of this use of the file, but the whole does not match its checksum.
+    /// A header is present, but the commit group is inconsistent or fails its checksum.
     Damaged,
 }
 
 impl Group {
-    /// Each entry with its payload, which shares the group's memory.
+    /// Iterates over the entries with their payloads, which share the commit group's buffer.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = (&Entry, Bytes)> {
         let mut at = HEADER_BYTES;
         self.entries.iter().map(move |entry| {
@@ -306,14 +312,15 @@ impl Group {
         })
     }
 
-    /// The group at the start of `bytes`, if it belongs to `lineage`.
+    /// Parses the commit group at the start of `bytes`, which must belong to `lineage`.
     #[cfg(test)]
     pub(crate) fn parse(bytes: &Bytes, lineage: Lineage) -> Result<Group, NotAGroup> {
         let group = Group::parse_any(bytes)?;
         if group.place.lineage == lineage { Ok(group) } else { Err(NotAGroup::Stale) }
     }
 
-    /// The group at the start of `bytes`, whatever its lineage: for a file whose own header is lost.
+    /// Parses the commit group at the start of `bytes` without checking its lineage, which is unknown if the file
+    /// header is lost.
     pub(crate) fn parse_any(bytes: &Bytes) -> Result<Group, NotAGroup> {
         let header = Header::parse(bytes).ok_or(NotAGroup::Stale)?;
         let total = header.total as usize;
@@ -340,20 +347,20 @@ impl Group {
         Ok(Group { bytes, crc: header.crc, place: header.place, entries, previous })
     }
 
-    /// The size of the group that the header at the start of `bytes` announces, of that lineage if one is given; `None` if
-    /// there is none or it contradicts itself.
+    /// Returns the size declared by the commit group header at the start of `bytes`. Returns `None` if there is no
+    /// header, if it is inconsistent, or if it does not match a given `lineage`.
     pub(crate) fn announced(bytes: &[u8], lineage: Option<Lineage>) -> Option<usize> {
         let header = Header::parse(bytes).filter(|header| lineage.is_none_or(|own| own == header.place.lineage))?;
         (header.directory_end() == header.total as usize).then_some(header.total as usize)
     }
 
-    /// Where the directory of a group with these entries begins.
+    /// Returns the byte position of the entry directory in a commit group with these `entries`.
     pub(crate) fn bytes_before_directory(entries: &[Entry]) -> usize {
         HEADER_BYTES + entries.iter().map(|entry| entry.length as usize).sum::<usize>()
     }
 
-    /// What is whole of a group that is not: each entry's payload in the group at the start of `bytes`, if it
-    /// matches the checksum that the entry has in `directory`, the next group's copy.
+    /// Extracts the intact payloads of the corrupt commit group at the start of `bytes`. `directory` is the next
+    /// group's copy of its entries. A payload that fails its entry's CRC yields `None`.
     pub(crate) fn salvage(bytes: &Bytes, directory: &[Entry]) -> Vec<Option<Bytes>> {
         let mut at = HEADER_BYTES;
         let payload = |entry: &Entry| {
@@ -365,7 +372,8 @@ impl Group {
         directory.iter().map(payload).collect()
     }
 
-    /// The size of the group of `lineage` that was begun at the start of `bytes`, whole or not.
+    /// Returns the declared size if `bytes` starts with a commit group header of `lineage`, even if the group is
+    /// incomplete or inconsistent.
     pub(crate) fn begun(bytes: &[u8], lineage: Lineage) -> Option<usize> {
         Header::parse(bytes).filter(|header| header.place.lineage == lineage).map(|header| header.total as usize)
     }
@@ -410,33 +418,34 @@ impl Header {
     }
 }
 
-/// The header of a journal file: which use of it this is, and after which group it begins.
+/// The header of a journal file. Identifies this use of the file and the commit group that precedes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileHeader {
-    /// The lineage of the groups in the file.
+    /// The lineage that every commit group in the file must carry.
     pub lineage: Lineage,
-    /// The last group before the file: whatever an older file holds after it was never acknowledged.
+    /// Sequence number of the last commit group before this file. Later groups in an older file were never
+    /// acknowledged.
     pub last_sequence: u64,
-    /// That group's CRC.
+    /// The CRC of commit group `last_sequence`.
     pub last_crc: u32,
-    /// Every group up to this sequence was durable when the file was begun.
+    /// All commit groups up to this sequence number were durable when the file was started.
     pub synced_up_to: u64,
-    /// How far the journal reaches from here; the default if the header does not say.
+    /// The file's expected length and whether a next file exists; the default if the header omits them.
     pub span: FileSpan,
 }
 
-/// What tells a journal that has lost its end from one that ends there. It stands behind the header's checksum, with one of its
-/// own: older builds do not read so far.
+/// Header fields that let recovery detect a shortened or missing last journal file. They follow the header's checksum
+/// and have their own, so older builds ignore them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FileSpan {
-    /// The file's length.
+    /// The file's length, in bytes.
     pub bytes: u64,
-    /// Whether the next file of the journal has been begun, durably. The second copy of the header alone says so.
+    /// True once the next journal file has been durably started. Set only in the second copy of the header.
     pub is_followed: bool,
 }
 
 impl FileHeader {
-    /// Two copies, a block each.
+    /// Encodes two copies of the header, one block each.
     pub(crate) fn encode(&self) -> Bytes {
         let block = self.encode_copy();
         let mut both = Buffer::with_capacity(2 * BLOCK);
@@ -445,7 +454,8 @@ impl FileHeader {
         both.freeze()
     }
 
-    /// The write that says that the next file has been begun: its position and its bytes. A tear of it leaves the first copy.
+    /// Returns the position and bytes of the write that sets `has_next_file`. It replaces only the second copy, so a
+    /// torn write leaves the first intact.
     pub(super) fn encode_followed(&self) -> (u64, Bytes) {
         let followed = FileHeader { span: FileSpan { is_followed: true, ..self.span }, ..*self };
         (BLOCK as u64, Buffer::copy_of(&followed.encode_copy()).freeze())
@@ -471,7 +481,7 @@ impl FileHeader {
         block
     }
 
-    /// The header in either of the file's first two blocks.
+    /// Parses the header from either of the file's first two blocks. Returns `None` if both copies are invalid.
     pub(crate) fn parse(bytes: &[u8]) -> Option<FileHeader> {
         let mut copies = bytes.chunks(BLOCK).take(2).filter_map(FileHeader::parse_copy);
         let first = copies.next()?;
@@ -505,7 +515,7 @@ impl FileHeader {
 }
 
 impl FileSpan {
-    /// Its checksum goes on from the header's.
+    /// Parses and verifies the span fields. Their checksum continues from `header_crc`.
     fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
         let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
         let is_whole = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();
@@ -546,7 +556,7 @@ mod tests {
         for size in [0, 1, 4000, 4096, 100_000] {
             let written = group(&vec![3; size]);
             assert_eq!(written.bytes.len() % BLOCK, 0);
-            let read = Group::parse(&written.bytes, lineage()).expect("a whole group");
+            let read = Group::parse(&written.bytes, lineage()).expect("the commit group is valid");
             assert_eq!((read.place, read.crc), (written.place, written.crc));
             assert_eq!((&read.entries, &read.previous), (&written.entries, &written.previous));
             let payloads: Vec<_> = read.payloads().map(|(_, bytes)| bytes).collect();

@@ -1,15 +1,14 @@
-//! The journal's files: which there are, who may take one, and making them ahead of need.
+//! The journal's file pool: creating files in advance, allocating them and recycling them.
 //!
-//! Each is written as a whole once, so that a flush of it later moves no metadata. What cannot be made leaves nothing behind,
-//! and is tried again: appends wait meanwhile.
+//! Each file is zero-filled once, so later flushes do not update file system metadata. A failed creation is cleaned up
+//! and retried while appends wait.
 //!
-//! A batch that is larger than half of a file gets a *large file*, made for it when it comes, for a group of its own.
-//! There is one at a time, which such batches use one after another; only while a start takes over what it found there
-//! may be more.
+//! A batch larger than half a file is written as its own commit group to a *large file*, created on demand. Only one
+//! large file holds new data at a time, except during startup recovery.
 //!
-//! Files are used again in their order, so that what finds no segment is copied into newer ones (see
-//! `shard::storage::housekeeping`). For these copies there are files beyond the bound that nothing else takes: ordinary ones as
-//! [`Journal::keep_for_copies`] says, and a large one whenever it is needed.
+//! Files are recycled oldest first, so housekeeping *copies forward* batches that cannot be drained into newer files.
+//! These copies have reserved files beyond the normal limit: ordinary files as set by [`Journal::reserve_for_copies`],
+//! and a large file whenever one is needed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,71 +21,73 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, largest_batch};
 
-/// Who wants to append.
+/// The purpose of a journal append, which decides whether it may use reserved files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum For {
-    /// Whoever has something new.
+    /// A regular append of new data.
     News,
-    /// Who copies what finds no segment.
+    /// A copy of batches that cannot be drained, made so that an older journal file can be released.
     Copy,
 }
 
-/// A file after the current one.
+/// A journal file that is no longer written to and has not been released yet.
 pub(super) struct Full {
     pub sequence: u64,
-    /// None if a start needed more than may be: then it is left for the next one to remove, and not kept open.
+    /// `None` if startup recovery used this file beyond the file limit. It is then closed, and the next startup removes
+    /// it.
     pub file: Option<File>,
-    /// If it is a large one.
+    /// Set if this is a large file.
     pub large: Option<LargeUse>,
 }
 
-/// What a large file in use is.
+/// The size and purpose of a large journal file that is in use.
 #[derive(Clone, Copy)]
 pub(super) struct LargeUse {
     pub bytes: u64,
-    /// Whether it holds a copy of what finds no segment.
+    /// True if the file holds copied-forward batches instead of new data.
     pub holds_copy: bool,
 }
 
-/// A file that is to be made next.
+/// The kind of journal file that must be created next.
 enum Missing {
-    /// One like all others.
+    /// A file of the configured size.
     Ordinary,
-    /// A large one of so many bytes, which may be as many as an ordinary one has.
+    /// A large file of this many bytes, which may equal the ordinary size.
     Large(u64),
 }
 
-/// A large file that holds nothing of worth.
+/// A large journal file that is free for reuse.
 pub(super) struct Large {
     pub file: File,
     pub bytes: u64,
 }
 
-/// The files of a journal, but for the current one.
+/// All files of a journal except the one being written.
 pub(super) struct Files {
-    /// Those after the current one, oldest first: their groups may still be needed.
+    /// Filled files whose commit groups may still be needed, oldest first.
     pub full: VecDeque<Full>,
-    /// Pre-written ones that hold nothing of worth.
+    /// Pre-written ordinary files that are ready for use.
     pub free: Vec<File>,
-    /// How many there are, the current one too, but for large ones.
+    /// The number of ordinary files, including the current one.
     pub count: usize,
-    /// How many of them this start has made, the one under way included.
+    /// The number of ordinary files created since startup, including one being created.
     pub made: usize,
-    /// How many of the free ones only copies may take.
+    /// The number of free files reserved for copied-forward batches.
     pub kept_for_copies: usize,
-    /// Large ones that hold nothing of worth.
+    /// Large files that are ready for use.
     pub larges: Vec<Large>,
-    /// The bytes that a large one must have for all who wanted one since one was made: for news, and for copies.
+    /// The greatest large-file size requested since a large file was last prepared, in bytes, indexed by
+    /// `AppendPurpose`.
     pub wanted: [u64; 2],
-    /// How many wait with a batch that goes into a large one. Once there is one they go first: their group must have no
-    /// other entry, and while others append there is always one.
+    /// The number of tasks waiting to append a large batch, indexed by `AppendPurpose`. They get priority once a large
+    /// file is ready, because they need an empty commit group and other appends would starve them.
     pub large_waiting: [usize; 2],
-    /// Whether there may be more than [`JOURNAL_FILES`]: while a start takes over what it found, which may be of more
-    /// journals than there are now, nothing can be drained to make room.
+    /// True during startup recovery, when the pool may exceed [`JOURNAL_FILES`]. The recovered data can come from more
+    /// journals than exist now, and nothing can be drained yet to free files.
     pub unbounded: bool,
-    /// Why the next one could not be made, if the last try has failed.
+    /// The error of the last attempt to create a file, if that attempt failed.
     pub unmade: Option<(io::ErrorKind, String)>,
-    /// The number that names the next one made.
+    /// The number for the name of the next file to create.
     next_name: u32,
 }
 
@@ -107,12 +108,12 @@ impl Files {
         }
     }
 
-    /// How many ordinary ones there may be.
+    /// Returns the maximum number of ordinary files.
     pub(super) fn most(&self) -> usize {
         JOURNAL_FILES + 2 * self.kept_for_copies
     }
 
-    /// The smallest free large one that takes a group of `size` bytes.
+    /// Returns the index of the smallest free large file that fits a commit group of `size` bytes.
     pub(super) fn large_for(&self, size: usize) -> Option<usize> {
         let fit = |large: &Large| large.bytes >= FILE_GROUPS_START + size as u64;
         let fitting = self.larges.iter().enumerate().filter(|(_, large)| fit(large));
@@ -121,7 +122,7 @@ impl Files {
 }
 
 impl State {
-    /// Whether a large file may be used now: one at a time for news.
+    /// Returns true if a large file may be used now. After startup, only one large file may hold new data at a time.
     pub(super) fn may_take_large(&self, whom: For) -> bool {
         let current = self.current.iter().map(|current| current.large);
         let in_use = self.files.full.iter().map(|full| full.large).chain(current);
@@ -131,9 +132,10 @@ impl State {
 }
 
 impl Journal {
-    /// Keeps files for copies of so many bytes that find no segment: as much again as they take now.
+    /// Reserves enough files to copy forward `bytes` of batches that cannot be drained, in addition to the files they
+    /// occupy now.
     pub(crate) fn keep_for_copies(&self, bytes: usize) {
-        // A file is used by half at least.
+        // Every file is at least half filled.
         let files = bytes.div_ceil(largest_batch(self.config.file_bytes));
         let kept = if bytes == 0 { 0 } else { files + 1 };
         if std::mem::replace(&mut self.state.borrow_mut().files.kept_for_copies, kept) != kept {
@@ -142,7 +144,8 @@ impl Journal {
         }
     }
 
-    /// Gives back the room of free files that there are too many of. Their names are left for the next start to remove.
+    /// Releases the disk space of free files beyond the limit by truncating them. The next startup removes the empty
+    /// files.
     fn give_surplus_back(&self) {
         let files = &mut self.state.borrow_mut().files;
         let surplus = if files.unbounded { 0 } else { files.count.saturating_sub(files.most()).min(files.free.len()) };
@@ -150,13 +153,13 @@ impl Journal {
         for file in files.free.drain(..surplus) {
             self.io.spawn(Class::Background, async move {
                 if let Err(error) = file.truncate(0).await {
-                    tracing::warn!("the room of a journal file that is not needed could not be given back: {error}");
+                    tracing::warn!("cannot truncate a surplus journal file to release its disk space: {error}");
                 }
             });
         }
     }
 
-    /// Has a large file made for an entry of `len` bytes, if it needs one.
+    /// Requests the creation of a large file, if an entry of `len` bytes needs one.
     pub(super) fn want(&self, whom: For, len: usize) {
         if !self.is_large(len) {
             return;
@@ -164,7 +167,7 @@ impl Journal {
         if planted!(LargeBatchNotAdopted) && self.state.borrow().files.unbounded {
             return;
         }
-        // Its group repeats the directory of the one before it, which is no larger than such a group.
+        // Allow for the repeated entry directory of the previous commit group, which is at most one group in size.
         let most = FILE_GROUPS_START + (len + self.most_group_bytes() + 2 * BLOCK) as u64;
         let wanted = most.next_multiple_of(JOURNAL_FILE_STEP);
         let known = self.state.borrow().files.wanted[whom as usize];
@@ -174,23 +177,24 @@ impl Journal {
         }
     }
 
-    /// Whether a large file is full: it is used again after the next checkpoint, and others may wait for it.
+    /// Returns true if a large file with new data is waiting for a checkpoint to release it. Other large batches may be
+    /// blocked until then.
     pub(crate) fn has_full_large_file(&self) -> bool {
         self.state.borrow().files.full.iter().any(|full| full.large.is_some_and(|large| !large.holds_copy))
     }
 
-    /// Files in use, of [`JOURNAL_FILES`]: full ones and the current one.
+    /// Returns the number of full files plus the current one. The normal limit is [`JOURNAL_FILES`].
     pub(crate) fn files_in_use(&self) -> usize {
         self.state.borrow().files.full.len() + 1
     }
 
-    /// Gives back the files before `file_sequence`. The caller has made durable, elsewhere, all that is
-    /// needed of them, and durably said so.
+    /// Releases the files before `file_sequence` for reuse. The caller must have made their needed contents durable
+    /// elsewhere, and durably recorded that.
     pub fn release_before(&self, file_sequence: u64) {
-        assert!(file_sequence <= self.current_file_sequence(), "the current file is in use");
+        assert!(file_sequence <= self.current_file_sequence(), "the current journal file cannot be released");
         let mut state = self.state.borrow_mut();
         while state.files.full.front().is_some_and(|full| full.sequence < file_sequence) {
-            let Full { file, large, .. } = state.files.full.pop_front().expect("there is a front");
+            let Full { file, large, .. } = state.files.full.pop_front().expect("the queue of full files is not empty");
             match (file, large) {
                 (Some(file), Some(LargeUse { bytes, .. })) => state.files.larges.push(Large { file, bytes }),
                 (Some(file), None) => state.files.free.push(file),
@@ -202,24 +206,24 @@ impl Journal {
         self.work_bell.ring();
     }
 
-    /// Bytes of the ordinary files that it may still make.
+    /// Returns the total size of the ordinary files that the journal may still create, in bytes.
     pub(crate) fn unmade_bytes(&self) -> u64 {
         let count = self.state.borrow().files.count;
         JOURNAL_FILES.saturating_sub(count) as u64 * self.config.file_bytes
     }
 
-    /// How many ordinary files this start has made, the one under way included.
+    /// Returns the number of ordinary files created since startup, including one being created.
     pub(crate) fn files_made(&self) -> usize {
         self.state.borrow().files.made
     }
 
-    /// The start has taken over what it found: from now on no more files are made than [`JOURNAL_FILES`].
+    /// Starts enforcing the [`JOURNAL_FILES`] limit. Called when startup recovery has finished.
     pub(crate) fn keep_to_bound(&self) {
         self.state.borrow_mut().files.unbounded = false;
     }
 
-    /// Files of an earlier start, or of a journal that has no core any more, that may be used from now on.
-    /// Those beyond the bound are left for the next start to remove.
+    /// Adds reusable files from an earlier run, or from a journal whose core no longer exists. Files beyond the limit
+    /// are left for the next startup to remove.
     pub(crate) fn add_free(&self, mut files: Vec<File>) {
         let mut state = self.state.borrow_mut();
         files.truncate(JOURNAL_FILES.saturating_sub(state.files.count));
@@ -229,7 +233,7 @@ impl Journal {
         self.work_bell.ring();
     }
 
-    /// Keeps one pre-written file ahead of need, up to the journal's bound, and makes a large one when it is wanted.
+    /// Background task that keeps one spare file ready, within the file limit, and creates large files on request.
     pub(super) async fn keep_files_ready(&self) {
         loop {
             let made = match self.work_bell.until(|| self.missing_file()).await {
@@ -239,14 +243,14 @@ impl Journal {
             self.state.borrow_mut().files.unmade = made.as_ref().err().map(|error| (error.kind(), error.to_string()));
             self.work_bell.ring();
             if let Err(error) = made {
-                // Not a failure of the log: appends wait until files are released, and it is tried again.
-                tracing::warn!("no journal file could be made ({error}); appends may have to wait");
+                // Not fatal: appends wait for files to be released, and creation is retried.
+                tracing::warn!("cannot create a journal file ({error}); retrying in one second, and writes may be delayed");
                 self.io.sleep(Duration::from_secs(1)).await;
             }
         }
     }
 
-    /// An ordinary one, or the large one if there is none for whoever wants it.
+    /// Returns the file to create next, if any. A spare ordinary file has priority over a requested large file.
     fn missing_file(&self) -> Option<Missing> {
         let state = self.state.borrow();
         if state.files.free.len() <= state.files.kept_for_copies
@@ -255,7 +259,7 @@ impl Journal {
             return Some(Missing::Ordinary);
         }
         if self.is_large(state.open.payload_bytes()) {
-            // One that there is has been promised to the open group.
+            // An existing large file is reserved for the open commit group and must not be taken for extension.
             return None;
         }
         let wanted = |whom: For| if state.may_take_large(whom) { state.files.wanted[whom as usize] } else { 0 };
@@ -264,7 +268,7 @@ impl Journal {
         (wanted > 0 && is_missing).then_some(Missing::Large(wanted))
     }
 
-    /// Makes an ordinary file ready.
+    /// Creates an ordinary file and adds it to the free list.
     pub(super) async fn prepare_file(&self) -> io::Result<()> {
         self.state.borrow_mut().files.made += 1;
         let made = self.make_file(self.config.file_bytes).await;
@@ -275,9 +279,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Makes the large file ready, or the one that there is larger.
+    /// Creates a large file of `bytes`, or extends a free one to that size.
     async fn prepare_large_file(&self, bytes: u64) -> io::Result<()> {
-        // If it cannot be made, whoever still waits wants it again.
+        // If creation fails, the remaining waiters repeat their requests.
         self.state.borrow_mut().files.wanted = [0; 2];
         let smaller = self.state.borrow_mut().files.larges.pop();
         let made = match smaller {
@@ -292,8 +296,8 @@ impl Journal {
         result
     }
 
-    /// Makes a file and writes all of it once: a flush of such a file later moves no metadata. One that cannot be made
-    /// leaves nothing behind.
+    /// Creates and zero-fills a file, so that later flushes do not update file system metadata. Removes the partial
+    /// file on error.
     async fn make_file(&self, bytes: u64) -> io::Result<File> {
         let name = self.state.borrow().files.next_name;
         let path = self.config.dir.join(file_name(name));
@@ -302,7 +306,7 @@ impl Journal {
                 if let Err(stays) = self.io.remove_file(&path).await
                     && stays.kind() != io::ErrorKind::NotFound
                 {
-                    tracing::warn!(path = %path.display(), "an unfinished journal file could not be removed: {stays}");
+                    tracing::warn!(path = %path.display(), "cannot remove a partly created journal file: {stays}");
                 }
                 return Err(error);
             }
@@ -320,7 +324,7 @@ impl Journal {
         Ok(file)
     }
 
-    /// Writes zeros to the file from one position to the other, durably.
+    /// Allocates and zero-fills the byte range `from..to`, then flushes the file.
     async fn fill(&self, file: &File, from: u64, to: u64) -> io::Result<()> {
         file.allocate(from, to - from).await?;
         let zeros = Buffer::zeroed(1 << 20).freeze();
@@ -334,7 +338,7 @@ impl Journal {
     }
 }
 
-/// Somebody waits with a batch that goes into a large file.
+/// A guard that registers a task as waiting to append a batch that needs a large file.
 pub(super) struct LargeWaiting(Journal, For);
 
 impl LargeWaiting {
@@ -365,11 +369,11 @@ mod tests {
 
     async fn journal(io: Io) -> Journal {
         let dir = Path::new("/journal");
-        io.create_dir(dir).await.expect("a disk that works");
+        io.create_dir(dir).await.expect("no faults");
         let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
         let start = JournalStart::new(&io);
         let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
-        journal.begin().await.expect("a disk that works");
+        journal.begin().await.expect("no faults");
         journal.keep_to_bound();
         journal
     }
@@ -385,11 +389,11 @@ mod tests {
         let node = world.add_node();
         let journal = world.block_on(node, |io| async move {
             let dir = Path::new("/journal");
-            io.create_dir(dir).await.expect("a disk that works");
+            io.create_dir(dir).await.expect("no faults");
             let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
             let start = JournalStart::new(&io);
             let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
-            journal.begin().await.expect("a disk that works");
+            journal.begin().await.expect("no faults");
             journal
         });
         world.fill_disk(node, 0);
@@ -400,7 +404,7 @@ mod tests {
             }
             journal.written_bytes()
         });
-        assert!(taken > FILE_BYTES * 3 / 4, "{taken} bytes were taken");
+        assert!(taken > FILE_BYTES * 3 / 4, "only {taken} bytes were written");
     }
 
     #[test]
@@ -410,7 +414,7 @@ mod tests {
             let node = world.add_node();
             let has_room = world.block_on(node, move |io| async move {
                 let journal = journal(io.clone()).await;
-                // Each time as many as a group takes, until nothing is taken any more.
+                // Fill one commit group at a time until the journal is full.
                 while journal.has_room(len) {
                     while journal.has_room(len) {
                         journal.append(entry(), &vec![1; len], |_| {});
@@ -451,7 +455,7 @@ mod tests {
     #[test]
     fn a_batch_of_any_size_gets_its_file_and_no_more() {
         let smallest = largest_batch(FILE_BYTES) + 1;
-        // Among them are those whose large file is as long as an ordinary one.
+        // The range includes sizes whose large file is exactly as long as an ordinary file.
         for len in (smallest..FILE_BYTES as usize).step_by(JOURNAL_FILE_STEP as usize / 2) {
             let world = World::new(1, Faults::none());
             let node = world.add_node();

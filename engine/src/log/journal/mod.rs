@@ -1,14 +1,17 @@
-//! The journal of one core: group commit for all its partitions.
+//! A shard's write-ahead journal, with group commit across all its partitions.
 //!
-//! Appends fill the open group; up to [`GROUPS_IN_FLIGHT`] groups are being written, each with its own flush
-//! (RWF_DSYNC) into files that were written before, so that a flush moves no metadata. Invariant: a group is
-//! handed out by [`Journal::next_durable`] only when its write and those of all groups before it, and of the
-//! headers of their files, are complete. A write that lacks memory is done again until it succeeds, and those after it wait.
-//! Any other that fails ends the journal for good: nothing more becomes durable, and [`DiskFailure`] tells the core to
-//! leave. It does not know what the entries mean.
+//! Appends are added to the open commit group. Up to [`GROUPS_IN_FLIGHT`] groups are written concurrently, each with
+//! its own flush (`RWF_DSYNC`). Files are zero-filled in advance, so a flush does not update file system metadata. The
+//! journal does not interpret its entries.
 //!
-//! A file counts as begun when its header is durable, and after that the header of the file before it, which says so: a start
-//! can then tell that the newest file is lost.
+//! Invariant: [`Journal::next_durable`] returns a commit group only after its write, the writes of all earlier groups,
+//! and the writes of their files' headers have completed.
+//!
+//! A write that fails because memory is exhausted is retried until it succeeds, and later groups wait for it. Any other
+//! write error is fatal: nothing more becomes durable, and [`DiskFailure`] tells the core to shut down.
+//!
+//! A file counts as started once its header is durable and the previous file's header then records that it exists.
+//! Recovery can thereby detect that the newest file is missing.
 
 pub mod commit_group;
 mod files;
@@ -32,61 +35,62 @@ use commit_group::{
     ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan, Group, GroupBuilder, GroupPlace, Lineage,
 };
 
-/// What batches leave of the last file that there is, in bytes: on a full disk nothing makes room but that logs begin later,
-/// and an entry says so.
+/// Bytes of the last available journal file that record batches may not use. On a full disk, space can be freed only by
+/// advancing log start offsets, and that requires journal entries.
 const KEPT_FOR_STARTS: u64 = 4 * BLOCK as u64;
 
-/// The disk has failed under the log. Whoever sees it stops acknowledging; the process leaves and recovers
-/// from what the disk really holds.
+/// A shared flag for a fatal disk error. Once it is set, nothing more is acknowledged. The process exits, and the next
+/// startup recovers from the disk's actual contents.
 #[derive(Clone, Default)]
 pub struct DiskFailure(Rc<RefCell<Option<String>>>, Bell);
 
 impl DiskFailure {
-    /// Records the first failure; later ones change nothing.
+    /// Records and logs the first failure, and wakes all waiters. Later calls have no effect.
     pub(crate) fn set(&self, what: String) {
         if self.is_set() {
             return;
         }
-        tracing::error!("this node acknowledges nothing more, and ends: {what}");
+        tracing::error!("fatal storage error; this node stops acknowledging writes and will exit: {what}");
         *self.0.borrow_mut() = Some(what);
         self.1.ring();
     }
 
-    /// Whether the disk has failed.
+    /// Returns true if a fatal disk error has occurred.
     pub fn is_set(&self) -> bool {
         self.0.borrow().is_some()
     }
 
-    /// Completes when the disk has failed, with what happened.
+    /// Waits for a fatal disk error and returns its description.
     pub(crate) async fn wait(&self) -> String {
         self.1.until(|| self.0.borrow().clone()).await
     }
 }
 
-/// How a journal is laid out.
+/// The location and file size of a journal.
 #[derive(Debug, Clone)]
 pub struct JournalConfig {
-    /// The journal's directory, which exists.
+    /// The directory of the journal's files. It must already exist.
     pub dir: PathBuf,
-    /// Bytes of one file; `JOURNAL_FILES` of them are the journal's bound.
+    /// Size of one journal file, in bytes. A journal normally has at most `JOURNAL_FILES` files.
     pub file_bytes: u64,
 }
 
-/// Where a journal goes on: after the last group that recovery accepted.
+/// The position at which a journal resumes writing: after the last commit group that recovery accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalStart {
-    /// The journal's id, drawn anew by each start: what one has written that came to no checkpoint is nobody's then.
+    /// The journal's random id. Each startup generates a new one, so data from a startup that never reached its first
+    /// checkpoint is ignored.
     pub journal: [u8; 16],
-    /// The sequence of the first file that will be begun.
+    /// Sequence number of the first file to be written.
     pub file_sequence: u64,
-    /// The last accepted group, 0 if there is none.
+    /// Sequence number of the last recovered commit group; 0 if there is none.
     pub last_sequence: u64,
-    /// Its CRC.
+    /// The CRC of commit group `last_sequence`.
     pub last_crc: u32,
 }
 
 impl JournalStart {
-    /// One that goes on with nothing.
+    /// Returns the start of an empty journal with a random id.
     pub(crate) fn new(io: &Io) -> JournalStart {
         let mut journal = [0; 16];
         journal[..8].copy_from_slice(&io.random_u64().to_le_bytes());
@@ -95,11 +99,12 @@ impl JournalStart {
     }
 }
 
-/// A group that is on stable storage, with the file that holds it.
+/// A commit group that is on stable storage, with the journal file that holds it.
 pub struct DurableGroup {
-    /// The group.
+    /// The commit group, including its entries and payloads.
     pub group: Group,
-    /// The sequence of its file, which must not be used again while the group is needed.
+    /// Sequence number of the journal file that holds the commit group. The file must not be reused while the group is
+    /// needed.
     pub file_sequence: u64,
 }
 
@@ -107,24 +112,24 @@ struct Current {
     file: File,
     header: FileHeader,
     position: u64,
-    /// Where its groups end at the latest.
+    /// The byte position that commit groups in this file must not exceed.
     end: u64,
     large: Option<LargeUse>,
 }
 
-/// A file whose header is still to be written.
+/// A switch to a new journal file whose header has yet to be written.
 struct Switch {
     file: File,
     header: FileHeader,
-    /// The file before it, unless it is the first of this start.
+    /// The previous file and its header; `None` for the first file since startup.
     previous: Option<(File, FileHeader)>,
     ticket: u64,
 }
 
 struct Written {
-    /// `None` for a file's header.
+    /// The commit group being written, or `None` for a file header write.
     group: Option<Group>,
-    /// When something was first appended to the group.
+    /// When the commit group received its first entry.
     opened: Instant,
     done: bool,
 }
@@ -133,50 +138,50 @@ struct State {
     start: JournalStart,
     current: Option<Current>,
     files: Files,
-    /// Whether the open group is a copy for a large file.
+    /// True if the open commit group is a copied-forward entry that needs a large file.
     opens_copy: bool,
     open: GroupBuilder,
-    /// When something was first appended to it.
+    /// When the open commit group received its first entry.
     opened: Instant,
-    /// That in seconds since 1970, by the wall clock.
+    /// The wall clock time at `opened`, in seconds since the Unix epoch.
     opened_s: u32,
     last_sequence: u64,
-    /// Bytes of all groups since the start.
+    /// Total size of all commit groups written since startup, in bytes.
     written_bytes: u64,
     last_crc: u32,
     last_entries: Vec<Entry>,
     synced_up_to: u64,
     sealed: bool,
     in_flight: VecDeque<Written>,
-    /// Position of `in_flight`'s front among all writes ever begun.
+    /// The ticket of the first write in `in_flight`. Tickets number all writes consecutively.
     first_in_flight: u64,
     durable: VecDeque<DurableGroup>,
 }
 
 impl State {
-    /// What the open group takes with another entry of `len` bytes. An entry more than asked for: a cut stands in the same group
-    /// as what it leaves of a run.
+    /// Returns the open commit group's size with another entry of `len` bytes. Allows for one extra entry, because a
+    /// truncation entry must share a group with the batches that it keeps of a checksum range.
     fn size_with(&self, len: usize) -> usize {
         self.open.size_with(len, self.last_entries.len() + 1)
     }
 }
 
-/// The journal. Clones share it.
+/// A handle to a shard's write-ahead journal. Clones refer to the same journal.
 #[derive(Clone)]
 pub struct Journal {
     io: Io,
     config: Rc<JournalConfig>,
     state: Rc<RefCell<State>>,
-    /// Rings when a group becomes durable.
+    /// Notified when a commit group becomes durable or has been applied.
     durable_bell: Bell,
-    /// Rings when there may be something to write, or room to append.
+    /// Notified when there may be data to write or capacity to append.
     work_bell: Bell,
     failure: DiskFailure,
 }
 
 impl Journal {
-    /// A journal with nothing in it yet. `reusable` are files of its directory, written to the configured
-    /// size before and no longer needed; `next_name` numbers the first file that will be made.
+    /// Creates an empty journal. `reusable` holds unused files in its directory that are already written to the
+    /// configured size. `next_name` is the number of the next file to create.
     pub fn new(
         io: Io,
         config: JournalConfig,
@@ -213,9 +218,9 @@ impl Journal {
         }
     }
 
-    /// Starts the tasks that write groups, seal an idle journal and keep a file ready ahead of need; makes
-    /// the first file ready and begins it, durably, so that what an older file holds after the last
-    /// accepted group is cut off for ever.
+    /// Durably starts the first journal file, which permanently invalidates anything that older files hold after the
+    /// last recovered commit group. Then spawns the tasks that write commit groups, seal an idle journal and prepare
+    /// files in advance.
     pub async fn begin(&self) -> io::Result<()> {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
@@ -232,15 +237,15 @@ impl Journal {
         Ok(())
     }
 
-    /// Whether an entry of `len` bytes can be appended now.
+    /// Returns true if an entry with `len` payload bytes can be appended now.
     pub(crate) fn has_room(&self, len: usize) -> bool {
-        // The next group repeats the directory of this one.
+        // The next commit group repeats this group's entry directory.
         let directory = round_up(ENTRY_BYTES * (self.state.borrow().open.entries() + 1)) as u64;
         let kept_in_last = if len == 0 { 0 } else { KEPT_FOR_STARTS + directory };
         self.has_room_for(For::News, len, kept_in_last)
     }
 
-    /// As [`Journal::has_room`], but where the open group alone has none for one more entry it is waited for the next one.
+    /// Like [`Journal::has_capacity`], but if the open commit group is full, waits for the next group before deciding.
     pub(crate) async fn has_room_soon(&self, len: usize) -> bool {
         let found = || {
             let has_room = self.has_room(len);
@@ -249,12 +254,13 @@ impl Journal {
         self.work_bell.until(found).await
     }
 
-    /// Whether the open group takes no other entry of `len` bytes.
+    /// Returns true if another entry of `len` bytes does not fit into the open commit group.
     fn is_group_full(&self, state: &State, len: usize) -> bool {
         !state.open.is_empty() && state.size_with(len) > self.most_group_bytes()
     }
 
-    /// Whether there is room, also if the last file that there is keeps so many bytes.
+    /// Returns true if an entry of `len` bytes fits while leaving `reserved_in_last` bytes unused in the last available
+    /// file.
     fn has_room_for(&self, whom: For, len: usize, kept_in_last: u64) -> bool {
         let state = self.state.borrow();
         if self.failure.is_set() {
@@ -276,29 +282,30 @@ impl Journal {
         size as u64 + kept_in_last <= left || state.files.free.len() > kept
     }
 
-    /// Completes when a copy of `len` bytes of what finds no segment can be appended by [`Journal::append_copy`].
+    /// Waits until [`Journal::append_copy`] can append an entry of `len` bytes.
     pub(crate) async fn room_for_copy(&self, len: usize) {
         self.room_for(For::Copy, len).await;
     }
 
-    /// As [`Journal::append`], for such a copy.
+    /// Like [`Journal::append`], for batches that cannot be drained to a segment and are copied forward from an older
+    /// journal file.
     pub(crate) fn append_copy(&self, entry: Entry, payload: &[u8]) {
         self.state.borrow_mut().opens_copy = self.is_large(payload.len());
         self.append(entry, payload, |_| {});
     }
 
-    /// Whether an entry of `len` bytes goes into a large file.
+    /// Returns true if an entry of `len` bytes needs a dedicated large file.
     fn is_large(&self, len: usize) -> bool {
         len > largest_batch(self.config.file_bytes)
     }
 
-    /// A group of several entries is no larger: in the smallest files it leaves room for the next one's copy of its
-    /// directory.
+    /// Returns the maximum size of a commit group with several entries. Even with the smallest files, this leaves space
+    /// for the next group's copy of the entry directory.
     fn most_group_bytes(&self) -> usize {
         GROUP_BYTES.min(largest_batch(self.config.file_bytes))
     }
 
-    /// Completes when an entry of `len` bytes can be appended.
+    /// Waits until an entry with `len` payload bytes can be appended.
     pub async fn room(&self, len: usize) {
         self.room_for(For::News, len).await;
     }
@@ -314,8 +321,8 @@ impl Journal {
             .await;
     }
 
-    /// Adds an entry to the open group, with a copy of its payload that `patch` may change. There must be room. One that does
-    /// not say when it was received has been just now.
+    /// Adds an entry to the open commit group. `payload` is copied, and `patch` may modify the copy. A `received_s` of
+    /// 0 is replaced with the current time. The caller must have checked for capacity.
     pub fn append(&self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
         let mut state = self.state.borrow_mut();
         if state.open.is_empty() {
@@ -331,12 +338,13 @@ impl Journal {
         self.work_bell.ring();
     }
 
-    /// The next group that has become durable, in order.
+    /// Waits for and returns the next durable commit group, in sequence order.
     pub async fn next_durable(&self) -> DurableGroup {
         self.durable_bell.until(|| self.state.borrow_mut().durable.pop_front()).await
     }
 
-    /// Completes when everything appended so far is durable and has been handed out, whatever others append meanwhile.
+    /// Waits until everything appended before this call is durable and has been returned by `next_durable`. Does not
+    /// wait for later appends.
     pub(crate) async fn idle(&self) {
         let last = {
             let state = self.state.borrow();
@@ -351,7 +359,7 @@ impl Journal {
         self.durable_bell.until(|| are_dealt_with().then_some(())).await;
     }
 
-    /// As [`Journal::idle`], but also completes when the disk has failed.
+    /// Like [`Journal::wait_until_flushed`], but also returns on a fatal disk error.
     pub(crate) async fn idle_or(&self, failure: &DiskFailure) {
         let failed = async {
             failure.wait().await;
@@ -359,12 +367,13 @@ impl Journal {
         futures_lite::future::or(self.idle(), failed).await;
     }
 
-    /// Completes when `condition` holds, looking again each time that a durable group has been dealt with.
+    /// Waits until `condition` is true, rechecking it each time a durable commit group has been applied.
     pub(crate) async fn when_dealt_with(&self, mut condition: impl FnMut() -> bool) {
         self.durable_bell.until(|| condition().then_some(())).await;
     }
 
-    /// Whether all of its files still have their names. What is written to others is lost with this process.
+    /// Returns false if any open journal file has been unlinked. Data written to such a file is lost when the process
+    /// exits.
     pub(crate) fn is_there(&self) -> bool {
         let state = self.state.borrow();
         let in_use = state.current.iter().map(|current| &current.file);
@@ -374,39 +383,41 @@ impl Journal {
         files.all(File::has_name)
     }
 
-    /// The newest group's sequence.
+    /// Returns the sequence number of the last commit group submitted for writing.
     pub(crate) fn last_sequence(&self) -> u64 {
         self.state.borrow().last_sequence
     }
 
-    /// Called by the consumer of [`Journal::next_durable`] after it has dealt with a group.
+    /// Wakes the tasks that wait for durability. The consumer of [`Journal::next_durable`] calls this after applying
+    /// each commit group.
     pub fn dealt_with(&self) {
         self.durable_bell.ring();
     }
 
-    /// The sequence of the file that groups go into now: a replay that begins with it misses nothing of this or a later
-    /// file.
+    /// Returns the sequence number of the file being written. A replay that starts at this number covers this file and
+    /// all later ones.
     pub(crate) fn current_file_sequence(&self) -> u64 {
         let state = self.state.borrow();
         state.current.as_ref().map_or(state.start.file_sequence, |current| current.header.lineage.file_sequence)
     }
 
-    /// The id of this start's journal.
+    /// Returns the journal's random id, which changes at every startup.
     pub(crate) fn id(&self) -> [u8; 16] {
         self.state.borrow().start.journal
     }
 
-    /// Bytes of an ordinary file.
+    /// Returns the size of an ordinary journal file, in bytes.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.config.file_bytes
     }
 
-    /// Bytes written since the start.
+    /// Returns the total bytes of commit groups written since startup.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.state.borrow().written_bytes
     }
 
-    /// The oldest file with a group that has not been handed out yet: its partitions cannot know of it.
+    /// Returns the oldest file that holds a commit group not yet returned by `next_durable`. The affected logs do not
+    /// know yet that they depend on that file.
     pub(crate) fn oldest_unsettled_file(&self) -> Option<u64> {
         let state = self.state.borrow();
         let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
@@ -417,7 +428,7 @@ impl Journal {
     async fn write_groups(&self) {
         loop {
             self.work_bell.until(|| self.can_write().then_some(())).await;
-            // Whoever is ready to append joins this group rather than the next.
+            // Let runnable tasks add their appends to this commit group.
             self.io.yield_now().await;
             if self.can_write() {
                 self.write_group();
@@ -430,7 +441,7 @@ impl Journal {
         !state.open.is_empty() && state.in_flight.len() < GROUPS_IN_FLIGHT && !self.failure.is_set()
     }
 
-    /// Closes the open group and begins its write, and that of a new file's header if it needs one.
+    /// Closes the open commit group and starts writing it, switching to a new file first if necessary.
     pub(super) fn write_group(&self) {
         let size = {
             let state = self.state.borrow();
@@ -453,7 +464,7 @@ impl Journal {
 
     fn close_group(&self) -> (File, u64, Bytes, u64) {
         let state = &mut *self.state.borrow_mut();
-        let current = state.current.as_mut().expect("a file is begun before groups are written");
+        let current = state.current.as_mut().expect("a journal file is started before any commit group is written");
         let place = GroupPlace {
             lineage: current.header.lineage,
             sequence: state.last_sequence + 1,
@@ -464,7 +475,7 @@ impl Journal {
         let group = std::mem::replace(&mut state.open, next).finish(place, &state.last_entries);
         let position = current.position;
         current.position += group.bytes.len() as u64;
-        assert!(current.position <= current.end, "a group ends within its file");
+        assert!(current.position <= current.end, "a commit group must fit within its journal file");
         if current.large.is_some() {
             current.end = current.position;
         }
@@ -479,17 +490,17 @@ impl Journal {
         (file, position, bytes, ticket)
     }
 
-    /// Makes a free file, or the large one, the current one; its header has to be written.
+    /// Makes a free file the current file: a large one if `to_large`. The caller must write its header.
     fn switch_file(&self, to_large: bool) -> Switch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
         let holds_copy = std::mem::take(&mut state.opens_copy);
         let (file, end) = if to_large {
             let at = state.files.large_for(state.open.size(state.last_entries.len()));
-            let Large { file, bytes } = state.files.larges.swap_remove(at.expect("a large batch waits for its file"));
+            let Large { file, bytes } = state.files.larges.swap_remove(at.expect("a large batch is appended only once a large journal file is ready"));
             (file, bytes)
         } else {
-            let file = state.files.free.pop().expect("appends wait for a free file before the current one is full");
+            let file = state.files.free.pop().expect("an append that overflows the current journal file waits for a free file");
             (file, self.config.file_bytes)
         };
         let large = to_large.then_some(LargeUse { bytes: end, holds_copy });
@@ -509,7 +520,7 @@ impl Journal {
         let next = Current { file: file.clone(), header, position: FILE_GROUPS_START, end, large };
         if let Some(Current { file, header, large, .. }) = state.current.replace(next) {
             let is_kept = match large {
-                // Of those that a start has needed one stays.
+                // Keep only one of the large files used during startup recovery.
                 Some(_) => !state.files.unbounded || !state.files.full.iter().any(|full| full.large.is_some()),
                 None => !state.files.unbounded || state.files.count <= state.files.most(),
             };
@@ -522,37 +533,37 @@ impl Journal {
         Switch { file, header, previous, ticket }
     }
 
-    /// Writes a new file's header, and then says so in the file before it.
+    /// Writes the new file's header, then marks the previous file's header as having a next file.
     async fn write_headers(&self, switch: Switch) -> io::Result<()> {
         self.write(&switch.file, 0, switch.header.encode()).await?;
         if planted!(NextFileUnannounced) {
             return Ok(());
         }
         let Some((file, header)) = switch.previous else { return Ok(()) };
-        // That file's own header may still be on its way to the same block.
+        // The previous file's own header write may still be in flight to the same block.
         self.durable_bell.until(|| (self.state.borrow().first_in_flight >= switch.ticket).then_some(())).await;
         let (position, bytes) = header.encode_followed();
         self.write(&file, position, bytes).await
     }
 
-    /// Has `write` done beside others; its end completes the ticket, or ends the journal.
+    /// Runs `write` in its own task. Success completes `ticket`; an error is fatal for the journal.
     fn spawn_write(&self, ticket: u64, write: impl Future<Output = io::Result<()>> + 'static) {
         let journal = self.clone();
         self.io.spawn(Class::Foreground, async move {
             match write.await {
                 Ok(()) => journal.complete(ticket),
-                Err(error) => journal.failure.set(format!("a write of the journal failed: {error}")),
+                Err(error) => journal.failure.set(format!("journal write failed: {error}")),
             }
         });
     }
 
-    /// Writes, with a flush.
+    /// Writes and flushes `bytes` at `position`, retrying on resource exhaustion.
     async fn write(&self, file: &File, position: u64, bytes: Bytes) -> io::Result<()> {
         let mut must_flush = true;
         if planted!(WriteWithoutFlush) {
             must_flush = false;
         }
-        // Until a start has taken over what it found, it serves nobody.
+        // No requests are served until startup recovery has made the recovered data durable.
         if planted!(ServeBeforeRecoveryFlush) && self.state.borrow().files.unbounded {
             must_flush = false;
         }
@@ -574,7 +585,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes a completed write and hands out the groups that are durable by it.
+    /// Marks write `ticket` as complete, and publishes the commit groups that now have no incomplete write before them.
     fn complete(&self, ticket: u64) {
         if self.failure.is_set() {
             return;
@@ -587,11 +598,11 @@ impl Journal {
             }
         }
         while state.in_flight.front().is_some_and(|written| written.done) {
-            let written = state.in_flight.pop_front().expect("there is a front");
+            let written = state.in_flight.pop_front().expect("the in-flight queue is not empty");
             state.first_in_flight += 1;
             if let Some(group) = written.group {
                 self.count_durable(&group, written.opened);
-                assert_eq!(group.place.sequence, state.synced_up_to + 1, "groups become durable in their order");
+                assert_eq!(group.place.sequence, state.synced_up_to + 1, "commit groups must become durable in sequence order");
                 state.synced_up_to = group.place.sequence;
                 let file_sequence = group.place.lineage.file_sequence;
                 state.durable.push_back(DurableGroup { group, file_sequence });
@@ -601,7 +612,8 @@ impl Journal {
         self.work_bell.ring();
     }
 
-    /// Seals are no flush that anyone waits for.
+    /// Records flush metrics for a durable commit group. Empty groups (seals) are excluded, because no request waits
+    /// for them.
     fn count_durable(&self, group: &Group, opened: Instant) {
         if !group.entries.is_empty() {
             self.io.stats().stages.flush.record(self.io.now().since(opened));
@@ -609,8 +621,8 @@ impl Journal {
         }
     }
 
-    /// Writes one empty group when the journal has been idle for a while: the last synced group with nothing
-    /// after it could not be told from a torn one.
+    /// Writes one empty commit group (a seal) after the journal has been idle for `SEAL_AFTER`. Without a successor,
+    /// recovery could not tell a corrupt last group from a torn write.
     async fn seal_when_idle(&self) {
         loop {
             self.work_bell.until(|| (!self.state.borrow().sealed).then_some(())).await;
@@ -626,10 +638,11 @@ impl Journal {
         }
     }
 
-    /// Completes when an entry of `len` bytes can be appended.
+    /// Waits, during startup recovery, until an entry of `len` bytes can be appended.
     ///
     /// # Errors
-    /// If there is no room and no file can be made: nobody gives files back before a start has taken over what it found.
+    /// If the journal is full and no file can be created. Waiting would not help, because no file is released before
+    /// recovery ends.
     pub(crate) async fn room_at_start(&self, len: usize) -> io::Result<()> {
         let _waiting = self.is_large(len).then(|| LargeWaiting::new(self, For::News));
         let room_or_none = || {
@@ -638,7 +651,7 @@ impl Journal {
             let state = self.state.borrow();
             match &state.files.unmade {
                 _ if has_room => Some(Ok(())),
-                // The open group is being written, and there may be room for the next one.
+                // Fail only if the open commit group is empty; otherwise the next group may have capacity.
                 Some((kind, why)) if state.open.is_empty() => Some(Err(io::Error::new(*kind, why.clone()))),
                 _ => None,
             }
@@ -647,25 +660,25 @@ impl Journal {
     }
 }
 
-/// The name of a journal file.
+/// Returns the name of journal file `number`.
 pub fn file_name(number: u32) -> String {
     format!("{number:08}.journal")
 }
 
-/// The number of a journal file's name.
+/// Parses the number from a journal file name. Returns `None` for other names.
 pub(crate) fn file_number(name: &str) -> Option<u32> {
     name.strip_suffix(".journal")?.parse().ok()
 }
 
-/// Locks a file for as long as it is open. Waits for up to 30 seconds: a request of a dead process that the
-/// kernel still carries out keeps the file locked until it can no longer write.
+/// Locks `file` until it is closed. Waits up to 30 seconds, because a dead process keeps its lock until the kernel has
+/// completed its pending I/O.
 pub(crate) async fn lock(io: &Io, file: &File) -> io::Result<()> {
     for tries in 0..300 {
         if file.try_lock()? {
             return Ok(());
         }
         if tries == 10 {
-            tracing::info!("another process uses the data: waiting up to 30 seconds for its end");
+            tracing::info!("the data files are locked by another process; waiting up to 30 seconds for it to exit");
         }
         io.sleep(std::time::Duration::from_millis(100)).await;
     }

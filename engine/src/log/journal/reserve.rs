@@ -1,10 +1,11 @@
-//! Room on the disk that is kept for the next start.
+//! Disk space reserved for the next startup.
 //!
-//! A start writes what was in no segment into journal files of its own before it can give the old ones back. On a disk
-//! that ran full it could not, and nobody could delete a topic to make room. So a file beside the journal holds as much
-//! room as that takes; a start that finds less than this free removes it first, and makes it again at its end. Empty files do the
-//! same for a filesystem that takes no more of them. The invariant: while there is less than that, nothing else takes room on the
-//! disk but what makes some.
+//! Recovery rewrites undrained records into new journal files before it can release the old ones. On a full disk that
+//! would fail, and the broker could not even start in order to delete a topic. A preallocated file next to the journal
+//! therefore holds the space that recovery needs. A startup that finds less than that free removes the file first and
+//! recreates it afterwards. Empty files reserve inodes in the same way.
+//!
+//! Invariant: while the reserve is incomplete, only operations that free disk space may allocate any.
 
 use std::cell::Cell;
 use std::io;
@@ -15,34 +16,34 @@ use crate::io::{Io, OpenMode};
 use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
 const NAME: &str = "reserve";
-/// Empty files: a start makes a few for checkpoints, and as many as the journal has.
+/// The number of empty files kept to reserve inodes: one per journal file, plus a few for checkpoints.
 const EMPTY_FILES: usize = JOURNAL_FILES + 4;
-/// Kept in pieces of this at least, in bytes, and one more than a start takes: on a full disk the copies of a checkpoint grow
-/// by a few blocks, and nothing else could make up for them.
+/// The allocation unit of the reserve, in bytes. One unit more than startup needs is reserved, because on a full disk
+/// nothing else could absorb the checkpoint files growing by a few blocks.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// What a start writes before it can give anything back: what was in no segment, in files of the journal, and a
-/// checkpoint's two copies.
+/// Returns the bytes that startup writes before it can release anything: journal files for `undrained` bytes, and both
+/// checkpoint mirrors.
 pub(crate) fn bytes_of_start(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
 }
 
-/// The reserve of one journal.
+/// The disk space that one journal reserves for the next startup.
 pub(crate) struct Reserve {
     io: Io,
     dir: PathBuf,
     bytes: u64,
-    /// What checkpoints take beyond [`CHECKPOINT_RESERVE_BYTES`].
+    /// Additional bytes reserved for checkpoints that need more than [`CHECKPOINT_RESERVE_BYTES`].
     large_checkpoint: Cell<u64>,
-    /// Whether that has grown since room was last kept.
+    /// True if `large_checkpoint` has grown since the reserve was last allocated.
     is_outgrown: Cell<bool>,
-    /// What it has of all that.
+    /// Bytes currently allocated to the reserve file.
     held: Cell<u64>,
 }
 
 impl Reserve {
-    /// That of the journal in `dir`, of so many bytes.
+    /// Describes a reserve of `bytes` for the journal in `dir`. Allocates nothing yet.
     pub(crate) fn new(io: &Io, dir: &Path, bytes: u64) -> Reserve {
         Reserve {
             io: io.clone(),
@@ -54,7 +55,8 @@ impl Reserve {
         }
     }
 
-    /// The same, of a start: what the life before has kept says how much its checkpoints took.
+    /// Like `new`, for startup: infers the extra space for checkpoints from the size of the previous run's reserve
+    /// file.
     pub(crate) async fn as_kept(io: &Io, dir: &Path, bytes: u64) -> Reserve {
         let reserve = Reserve::new(io, dir, bytes);
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
@@ -65,7 +67,7 @@ impl Reserve {
         reserve
     }
 
-    /// A checkpoint of all partitions takes so many bytes in each of its copies. The next one may take half as much again.
+    /// Adjusts the target size for a full checkpoint of `bytes` per mirror, allowing the next one to be 50% larger.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
         let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(PIECE_BYTES);
         if more > self.large_checkpoint.replace(more) {
@@ -73,7 +75,7 @@ impl Reserve {
         }
     }
 
-    /// Whether more is to be kept than when it was last seen to.
+    /// Returns true if the target size has grown since the reserve was last allocated.
     pub(crate) fn is_outgrown(&self) -> bool {
         self.is_outgrown.get()
     }
@@ -82,7 +84,7 @@ impl Reserve {
         self.bytes + self.large_checkpoint.get()
     }
 
-    /// Whether the disk has less than all `cores` want to keep.
+    /// Returns true if the disk has less free space or fewer free inodes than the reserves of `cores` cores need.
     pub(crate) async fn is_scarce(&self, cores: usize) -> io::Result<bool> {
         let space = self.io.disk_space(&self.dir).await?;
         let takes_files = space.files_available >= (EMPTY_FILES * cores) as u64;
@@ -93,7 +95,7 @@ impl Reserve {
         (0..EMPTY_FILES).map(|number| self.dir.join(format!("{NAME}.{number}")))
     }
 
-    /// Gives the room to the start that is under way, unless there is enough for all `cores` that start without it.
+    /// Releases the reserve for the current startup, unless the disk has enough free space for all `cores` without it.
     pub(crate) async fn give_up_if_needed(&self, cores: usize) -> io::Result<()> {
         if !self.is_scarce(cores).await? {
             return Ok(());
@@ -102,13 +104,13 @@ impl Reserve {
         if is_there {
             tracing::warn!(
                 reserve = self.wanted(),
-                "the disk is nearly full: this start takes the room that was kept for it"
+                "the disk is nearly full; using the space reserved for startup recovery"
             );
         }
         Ok(())
     }
 
-    /// Gives the room to the start that is under way; whether there was any.
+    /// Removes the reserve's files. Returns true if any existed.
     async fn give_up(&self) -> io::Result<bool> {
         let mut is_there = false;
         for path in self.empty_files().chain([self.dir.join(NAME)]) {
@@ -123,26 +125,28 @@ impl Reserve {
         Ok(is_there)
     }
 
-    /// How much of the room is kept, but for what is there for large checkpoints.
+    /// Returns the bytes currently reserved, excluding the extra space for large checkpoints.
     pub(crate) fn held(&self) -> u64 {
         self.held.get().min(self.bytes)
     }
 
-    /// Keeps the room, or as much of it as there is.
+    /// Allocates the reserve, or as much of it as fits.
     ///
     /// # Errors
-    /// If the disk has less. Without it all goes well until the disk is full: what else goes wrong is only told.
+    /// If the disk has too little space. Other errors are only logged, because the reserve matters only once the disk
+    /// is full.
     pub(crate) async fn keep(&self) -> io::Result<()> {
         self.is_outgrown.set(false);
         if planted!(StartKeepsNoReserve) {
             return Ok(());
         }
         match self.allocate().await {
-            // Not every filesystem can keep room.
+            // Not every file system supports preallocation.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
             Err(error) if DiskFault::lack(&error) != Some(Lack::Space) => {
                 tracing::error!(
-                    "no room could be kept for the next start; if the disk runs full, free some before it: {error}"
+                    "cannot reserve disk space for the next startup; if the disk fills up, free some space \
+                     before restarting: {error}"
                 );
                 Ok(())
             }
@@ -150,11 +154,12 @@ impl Reserve {
         }
     }
 
-    /// Gives back as much as a checkpoint takes, which lets old segments go; false if that is not there, or was given back
-    /// already. The next [`Reserve::keep`] wants it again.
+    /// Releases enough of the reserve to write a checkpoint, which in turn allows old segments to be deleted. Returns
+    /// false if the reserve is missing, incomplete or already lent. The next [`StartupReserve::replenish`] reclaims the
+    /// space.
     ///
     /// # Errors
-    /// If its file cannot be made shorter.
+    /// If the reserve file cannot be truncated.
     pub(crate) async fn lend(&self) -> io::Result<bool> {
         let file = match self.io.open(&self.dir.join(NAME), OpenMode::ReadWrite).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -166,24 +171,27 @@ impl Reserve {
         let left = self.bytes - CHECKPOINT_RESERVE_BYTES;
         file.truncate(left).await?;
         self.held.set(left);
-        // Until then a filesystem may not have it for others.
+        // The file system may not make the space available before the sync.
         file.sync().await?;
         Ok(true)
     }
 
-    /// Keeps files for the next start. They need not be there after a power failure: then there are as many less.
+    /// Creates the empty files that reserve inodes. They are not synced: if a power failure loses them, their inodes
+    /// are free anyway.
     pub(crate) async fn keep_files(&self) {
         for path in self.empty_files() {
             if let Err(error) = self.io.open(&path, OpenMode::Create).await {
                 tracing::error!(
-                    "no files could be kept for the next start; if the filesystem takes no more (df -i), remove some before it: {error}"
+                    "cannot reserve inodes for the next startup; if the file system runs out of inodes (df \
+                     -i), remove some files before restarting: {error}"
                 );
                 return;
             }
         }
     }
 
-    /// What it gets is flushed, so that it is still there when the power has gone and others have filled the disk.
+    /// Resizes the reserve file to its target size, as far as space allows. The allocation is flushed so that it
+    /// survives a power failure.
     async fn allocate(&self) -> io::Result<()> {
         let path = self.dir.join(NAME);
         let file = self.io.open(&path, OpenMode::Create).await?;
@@ -198,7 +206,8 @@ impl Reserve {
             match file.allocate(held, more).await {
                 Ok(()) => held += more,
                 Err(error) => {
-                    // The kernel may have taken the rest of the disk, with which a topic can still be deleted.
+                    // A failed allocation may have consumed the rest of the disk, which is still needed to delete a
+                    // topic.
                     file.truncate(held).await?;
                     let is_last = more <= PIECE_BYTES || DiskFault::lack(&error) != Some(Lack::Space);
                     result = Err(error);

@@ -1,14 +1,19 @@
-//! Compaction: of each key the latest record stays, at its offset.
+//! Log compaction: keeps the latest record of each key, at its original offset.
 //!
-//! Kafka's rules (Cleaner.java, KIP-534), for whole sealed segments below the last stable offset. A pass notes the latest
-//! offset of each key in what is not clean yet, as far as memory reaches, and writes the segments before that anew without
-//! what is superseded. What was aborted goes at once; a tombstone goes when its horizon has passed, also if nothing is
-//! written any more; a marker when nothing of its transaction is left and its horizon has passed; a producer's last batch
-//! stays, if need be without records.
+//! Follows Kafka's rules (Cleaner.java, KIP-534) and works on whole sealed segments below the last stable offset. A
+//! pass builds an offset map (key to latest offset) of the dirty part of the log, as far as memory allows. It then
+//! rewrites the segments up to that point without the superseded records.
 //!
-//! The order, for a crash: a new segment is flushed with its name, then takes the place of the old ones in the log's
-//! record, then a checkpoint says so, and only then do the old files go. The bounds that let replicas compact by themselves
-//! are kept from the start: rules K1 to K3, K8 and K9 of the model `compaction`.
+//! - Aborted records are removed immediately.
+//! - A tombstone is removed after its delete horizon, even if the log receives no more writes.
+//! - A transaction marker is removed once no record of its transaction remains and its delete horizon has passed.
+//! - A producer's last batch is kept, if necessary without records.
+//!
+//! Crash safety: the new segment and its directory entry are flushed, the segment replaces the old ones in the log's
+//! state, a checkpoint records that, and only then are the old files deleted.
+//!
+//! The offset bounds that let each replica compact independently are always maintained (rules K1 to K3, K8 and K9 of
+//! the `compaction` model).
 
 mod keys;
 mod throttle;
@@ -38,24 +43,27 @@ use keys::Keys;
 use throttle::Throttle;
 pub(crate) use throttle::Traffic;
 
-/// What a pass would do.
+/// The work selected for one compaction pass over a log.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Plan {
-    /// The part of it that is not clean yet, from 0 to 1: the greatest goes first.
+    /// The fraction of the bytes in `segments` that is dirty, from 0 to 1. The log with the highest ratio is compacted
+    /// first.
     pub dirty_ratio: f64,
-    /// The segments that it may write anew.
+    /// The segments that the pass may rewrite.
     segments: Vec<Segment>,
-    /// From here to the end of them keys are noted; `None` if nothing is new, and only what is due is to go.
+    /// The first offset to include in the offset map. `None` if the pass only removes expired tombstones and markers.
     dirty_from: Option<i64>,
 }
 
 impl Log {
-    /// Whether a pass is to remove nothing more: the topic is gone, or is to keep all its records from now on.
+    /// Returns true if a running compaction pass must stop: the log is deleted, is being reset, or is no longer
+    /// configured for compaction.
     pub(crate) fn calls_pass_off(&self) -> bool {
         self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
     }
 
-    /// Whether damage keeps compaction from some of it (rule K8 of the model `compaction`), or a batch that is too large.
+    /// Returns true if corruption or an oversized batch prevents part of the log from being compacted (compaction K8:
+    /// compaction stops at corrupt offsets).
     pub(crate) fn is_kept_from_compaction(&self) -> bool {
         let damage = self.damage_above(self.log_start_offset() - 1);
         let is_behind = |segment: &Segment| segment.sealed && segment.end_offset > damage;
@@ -63,7 +71,7 @@ impl Log {
         self.is_compacted() && !self.is_deleted() && (keeps_tombstones || self.segments().iter().any(is_behind))
     }
 
-    /// What compaction has to do at `now_ms`; `None` if nothing is worth it.
+    /// Returns the compaction work that is due at `now_ms`, or `None` if there is none.
     pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
         let rules = self.config().compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
         let mut stable = self.last_stable_offset();
@@ -94,30 +102,30 @@ impl Log {
     }
 }
 
-/// What a pass may use.
+/// The resources and limits of a compaction pass.
 pub(crate) struct Means<'a> {
-    /// The core's handle to the world.
+    /// The core's I/O handle.
     pub io: &'a Io,
-    /// Segments that are open for reading.
+    /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
-    /// The core's memory.
+    /// The core's memory budget.
     pub accounts: &'a Accounts,
-    /// The most that the table of keys may take, in bytes.
+    /// Maximum size of the offset map, in bytes.
     pub most_key_bytes: usize,
-    /// The most that a batch may unpack to, in bytes, to be gone through.
+    /// Maximum decompressed size of a batch, in bytes. Larger batches are left uncompacted.
     pub most_batch_bytes: usize,
-    /// What a pass has to heed.
+    /// Returns the current rate limit, write counters and cancellation flag, for throttling.
     pub traffic: &'a dyn Fn() -> Traffic,
-    /// By the wall clock.
+    /// Wall clock time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
 }
 
-/// What a pass has done.
+/// Byte counts of a compaction pass.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Done {
-    /// Bytes of segments that it has gone through.
+    /// Total size of the input segments processed, in bytes.
     pub read_bytes: u64,
-    /// What is left of them.
+    /// Total size of those segments after compaction, in bytes.
     pub written_bytes: u64,
 }
 
@@ -125,13 +133,14 @@ fn invalid(why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }
 
-/// ENOSPC unless the disk of `dir` has so many bytes free.
+/// Fails with ENOSPC unless the file system of `dir` has at least `bytes` available.
 async fn check_room(io: &Io, dir: &Path, bytes: u64) -> io::Result<()> {
     let has_room = io.disk_space(dir).await?.bytes_available >= bytes;
     if has_room { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
 }
 
-/// The next segments that fit into one. Unless the pass `sees_all`, one that stays may lie in a gap between them.
+/// Takes from `rest` the next segments that fit into one output segment. Unless `is_full_pass`, only adjacent segments
+/// are grouped, because a gap may hold a segment that this pass does not rewrite.
 fn next_group(rest: &mut VecDeque<Segment>, most_bytes: u64, sees_all: bool) -> Vec<Segment> {
     let mut group: Vec<Segment> = Vec::new();
     let mut bytes = 0;
@@ -150,26 +159,29 @@ fn next_group(rest: &mut VecDeque<Segment>, most_bytes: u64, sees_all: bool) -> 
     group
 }
 
-/// Whether there is no gap between.
+/// Returns true if `group` is empty or `next` starts exactly where it ends.
 fn follows(group: &[Segment], next: &Segment) -> bool {
     group.last().is_none_or(|last| last.end_offset == next.base_offset)
 }
 
-/// A pass over a log: keys are noted, then one group of segments after another is written anew.
+/// One compaction pass over a log. Builds the offset map, then rewrites one group of segments at a time.
 pub(crate) struct Pass<'a> {
     means: &'a Means<'a>,
     log: &'a SharedLog,
     rules: Compaction,
-    /// Q before this pass: a tombstone above may still have a value before it.
+    /// The log's `settled` bound before this pass. A tombstone at or above it may still be preceded by a value for its
+    /// key.
     settled: i64,
-    /// How far keys are noted; `None` if it goes only through what has tombstones that are due.
+    /// The exclusive end of the offsets in the offset map. `None` if the pass only visits segments with expired
+    /// tombstones.
     noted_to: Option<i64>,
-    /// Whether they are from Q on. If an earlier pass noted some above, of a batch there that it could not go through nobody knows
-    /// any more which of its records are superseded: what has deleted them has to stay.
+    /// True if the offset map starts at or below `settled`, so that this pass may advance that bound. Otherwise an
+    /// earlier pass skipped a batch, it is no longer known which of that batch's records are superseded, and later
+    /// tombstones must be kept.
     settles: bool,
-    /// The first batch that stays as it is, because it unpacks to too much.
+    /// Base offset of the first batch skipped because it decompresses beyond the limit; `i64::MAX` if there is none.
     passed_over: i64,
-    /// Segments that it has not come to yet.
+    /// The segments still to be rewritten.
     rest: VecDeque<Segment>,
     transactions: Transactions,
     keys: Keys,
@@ -180,15 +192,15 @@ pub(crate) struct Pass<'a> {
     group: Group,
 }
 
-/// What comes up while a group of segments is written anew.
+/// State collected while one group of segments is rewritten.
 struct Group {
-    /// Whether anything of it is other than it was.
+    /// True if the output differs from the input and must replace it.
     is_changed: bool,
-    /// One past the last tombstone or abort marker that has gone.
+    /// One past the offset of the last tombstone or abort marker removed.
     gone: i64,
-    /// When the first of those that are left may go.
+    /// The earliest delete horizon of the retained tombstones and abort markers; `i64::MAX` if there is none.
     horizon_ms: i64,
-    /// Transactions whose abort markers are left.
+    /// The transactions whose abort markers were retained.
     aborted: Vec<AbortedTransaction>,
 }
 
@@ -202,11 +214,13 @@ impl Group {
     }
 }
 
-/// Which transactions were aborted, and of which something is left, as the batches go by in their order. Some may be missing.
+/// Tracks which transactions were aborted and which still have records, while batches are scanned in offset order. The
+/// scan may skip batches.
 struct Transactions {
-    /// Not begun yet, by their first offset.
+    /// Aborted transactions that the scan has not reached yet, sorted by first offset.
     coming: VecDeque<AbortedTransaction>,
-    /// By producer; with whether a batch of it went by.
+    /// Aborted transactions that the scan has reached, by producer id. The flag is true once one of their batches has
+    /// been seen.
     aborted: BTreeMap<i64, (AbortedTransaction, bool)>,
     committed: BTreeSet<i64>,
 }
@@ -225,7 +239,7 @@ impl Transactions {
         }
     }
 
-    /// Whether the batch, which is no control batch, was aborted.
+    /// Registers a data batch and returns true if it belongs to an aborted transaction.
     fn is_aborted(&mut self, batch: &BatchView<'_>) -> bool {
         self.begin_to(batch.last_offset());
         if !batch.attributes().is_transactional() {
@@ -238,7 +252,7 @@ impl Transactions {
             return true;
         }
         match self.aborted.get_mut(&batch.producer_id()) {
-            // Of one that is over its marker may have been among what is missing.
+            // The entry can be stale, because the scan may have skipped its abort marker.
             Some((transaction, went_by)) if batch.last_offset() < transaction.last_offset => {
                 *went_by = true;
                 true
@@ -250,7 +264,8 @@ impl Transactions {
         }
     }
 
-    /// A control batch: whether nothing of its transaction is left; and what the index says of it, if it was aborted.
+    /// Registers a control batch. Returns whether no record of its transaction remains and, for an abort, the
+    /// transaction index entry.
     fn end(&mut self, batch: &BatchView<'_>) -> (bool, Option<AbortedTransaction>) {
         self.begin_to(batch.last_offset());
         match parse_marker(batch) {
@@ -259,13 +274,13 @@ impl Transactions {
                 Some((transaction, went_by)) => (!went_by, Some(transaction)),
                 None => (true, None),
             },
-            // Others mean nothing to transactions.
+            // Other control batches do not affect transactions.
             _ => (false, None),
         }
     }
 }
 
-/// What stays of a batch, in a place of its own if it is not as it was.
+/// The result of compacting one batch: kept unchanged, rewritten into a new buffer, or dropped.
 enum Left {
     Whole,
     Changed(Vec<u8>),
@@ -273,10 +288,11 @@ enum Left {
 }
 
 impl<'a> Pass<'a> {
-    /// Begins one: notes the keys of what is new.
+    /// Starts a pass and builds the offset map of the dirty segments.
     ///
     /// # Errors
-    /// `InvalidData` where something cannot be read: the log stays as it is. Others are the disk's.
+    /// `InvalidData` if a batch cannot be read, in which case the log's records are unchanged. Other errors come from
+    /// the disk.
     pub(crate) async fn begin(means: &'a Means<'a>, log: &'a SharedLog, plan: Plan) -> io::Result<Pass<'a>> {
         let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
         let (start, end) = (first.base_offset, last.end_offset);
@@ -292,7 +308,7 @@ impl<'a> Pass<'a> {
         let mut pass = Pass {
             means,
             log,
-            rules: log.borrow().config().compaction.ok_or_else(|| invalid("the log is not compacted any more"))?,
+            rules: log.borrow().config().compaction.ok_or_else(|| invalid("the topic's cleanup.policy no longer includes compact"))?,
             settled: log.borrow().bounds().settled,
             noted_to: None,
             settles: false,
@@ -317,13 +333,14 @@ impl<'a> Pass<'a> {
         Ok(pass)
     }
 
-    /// Writes the next group of segments anew, as one, which takes their place; false if there is none, and the pass is over. In
-    /// between nobody needs the files of those that were replaced, once a checkpoint says so.
+    /// Compacts the next group of segments into one segment that replaces them. Returns false when the pass is over.
+    ///
+    /// Between calls, the files of replaced segments may be deleted once a checkpoint has recorded the replacement.
     ///
     /// # Errors
-    /// See [`Pass::begin`].
+    /// See [`CompactionPass::begin`].
     pub(crate) async fn rewrite_next(&mut self) -> io::Result<bool> {
-        // What retention has taken meanwhile needs no pass.
+        // Skip segments that retention has deleted in the meantime.
         let is_gone = |segment: &Segment| {
             let log = self.log.borrow();
             segment.end_offset <= log.log_start_offset() && !log.has_segment(segment.name())
@@ -331,7 +348,7 @@ impl<'a> Pass<'a> {
         self.rest.retain(|segment| !is_gone(segment));
         let group = next_group(&mut self.rest, self.log.borrow().config().segment_bytes, self.noted_to.is_some());
         if !group.is_empty() {
-            // The log may have been cut, or its topic deleted.
+            // The log may have been truncated, or its topic deleted.
             return Ok(self.log.borrow().has_segments(&group) && self.rewrite(&group).await?);
         }
         if let Some(noted_to) = self.noted_to {
@@ -340,8 +357,9 @@ impl<'a> Pass<'a> {
                 tracing::warn!(
                     partition = %log.id,
                     offset = self.passed_over,
-                    "a batch unpacks to more than {} bytes and is not compacted: later tombstones stay until a start finds it \
-                     deleted, or has --memory for it",
+                    "compaction skipped a batch that decompresses to more than {} bytes; later tombstones \
+                     are kept until the broker is restarted with more --memory, or restarted after the batch \
+                     has been deleted",
                     self.means.most_batch_bytes
                 );
             }
@@ -350,7 +368,7 @@ impl<'a> Pass<'a> {
         Ok(false)
     }
 
-    /// What it has done so far.
+    /// Returns the bytes that the pass has read and written so far.
     pub(crate) fn done(&self) -> Done {
         self.done
     }
@@ -360,11 +378,12 @@ impl<'a> Pass<'a> {
         Scan::open(self.means.io, self.means.opened, &dir, segment).await
     }
 
-    /// Notes the keys from where the log is not clean; gives how far there was memory for them.
+    /// Adds the keys from `dirty_from` onwards to the offset map. Returns the offset at which the map filled up, or the
+    /// end of `segments`.
     async fn note_keys(&mut self, segments: &[Segment], dirty_from: i64) -> io::Result<i64> {
         for segment in segments.iter().filter(|segment| segment.end_offset > dirty_from) {
             let mut scan = match self.scan(segment).await {
-                // Retention was faster.
+                // Retention has already deleted the segment.
                 Err(error)
                     if error.kind() == io::ErrorKind::NotFound && !self.log.borrow().has_segment(segment.name()) =>
                 {
@@ -386,16 +405,16 @@ impl<'a> Pass<'a> {
                     {
                         return match batch.base_offset() > dirty_from {
                             true => Ok(batch.base_offset()),
-                            false => Err(invalid("a batch has more keys than there is memory for")),
+                            false => Err(invalid("a single batch has more keys than fit in the compaction offset map")),
                         };
                     }
                 }
             }
         }
-        Ok(segments.last().expect("there is one").end_offset)
+        Ok(segments.last().expect("a compaction plan has at least one segment").end_offset)
     }
 
-    /// Whether there was memory for the batch's keys.
+    /// Adds the batch's keys to the offset map. Returns false if the map is full.
     async fn note(&mut self, batch: &BatchView<'_>) -> io::Result<bool> {
         let Pass { keys, unpacked, pace, means, .. } = self;
         let mut fits = true;
@@ -407,7 +426,8 @@ impl<'a> Pass<'a> {
         Ok(self.or_pass_over(batch, seen)?.is_none() || fits)
     }
 
-    /// What came of going through a batch; `None` if it unpacks to too much, and stays as it is.
+    /// Converts the result of decoding a batch. If the batch decompresses beyond the limit, records it as skipped and
+    /// returns `None`.
     fn or_pass_over<T>(&mut self, batch: &BatchView<'_>, result: Result<T, Unreadable>) -> io::Result<Option<T>> {
         match result {
             Ok(found) => Ok(Some(found)),
@@ -415,7 +435,7 @@ impl<'a> Pass<'a> {
                 self.passed_over = self.passed_over.min(batch.base_offset());
                 Ok(None)
             }
-            Err(why) => Err(invalid(format!("the batch at {} cannot be gone through: {why}", batch.base_offset()))),
+            Err(why) => Err(invalid(format!("cannot decode the batch at offset {}: {why}", batch.base_offset()))),
         }
     }
 
@@ -424,14 +444,15 @@ impl<'a> Pass<'a> {
         let generation = group.iter().map(|segment| segment.generation).max().unwrap_or(0) + 1;
         let into = Segment { generation, ..Segment::new(first.base_offset) };
         let dir = self.log.borrow().dir().to_owned();
-        // By their generation a gap between segments is told from damage: none that a pass has gone through keeps the first.
+        // A compacted segment never keeps generation 0. That is how an offset gap left by compaction is distinguished
+        // from corruption.
         self.group = Group::new(group.len() > 1 || first.generation == 0);
         let written = self.write(group, into, &dir).await?;
         let new = written.map(|written| Segment { sealed: true, horizon_ms: self.group.horizon_ms, ..written });
         self.done.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
         self.done.written_bytes += new.map_or(0, |new| new.size);
-        // What a deleted topic had goes with its directory. If another topic has that one's name by now, the new files are
-        // among those that nobody knows, which housekeeping removes.
+        // A deleted topic's files are removed with its directory. If a new topic has reused the directory name,
+        // housekeeping removes the new files as orphans.
         if self.log.borrow().calls_pass_off() {
             return Ok(false);
         }
@@ -442,9 +463,10 @@ impl<'a> Pass<'a> {
         Ok(self.log.borrow_mut().replace_segments(group, new))
     }
 
-    /// Writes what stays of a group into that segment, durably; `None` if nothing does.
+    /// Durably writes the retained records of `group` to the segment `into`. Returns `None` if nothing is retained.
     async fn write(&mut self, group: &[Segment], into: Segment, dir: &Path) -> io::Result<Option<Segment>> {
-        // On a full disk a pass is what makes room. Those of all cores together may borrow half of what producers leave.
+        // Compaction must run on a full disk, because it frees space. The passes of all cores together may use half of
+        // the space that is kept free from producers.
         let space = self.means.io.disk_space(dir).await?;
         let spared = space.bytes_available.min(full_below(space.bytes)) / 2;
         let mut active = ActiveSegment::create(self.means.io, dir, into).await?;
@@ -499,11 +521,11 @@ impl<'a> Pass<'a> {
         Ok(Some(active.segment))
     }
 
-    /// What of a batch stays.
+    /// Compacts one batch and returns the part to keep.
     async fn left(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
         let is_last_of_producer = self.log.borrow_mut().producers().is_last(batch);
         let left = if batch.record_count() == 0 {
-            // It has been here before.
+            // An earlier pass already emptied this batch.
             if is_last_of_producer { Left::Whole } else { Left::Nothing }
         } else if batch.attributes().is_control() {
             self.left_of_marker(batch).await?
@@ -523,13 +545,14 @@ impl<'a> Pass<'a> {
         })
     }
 
-    /// Whether the pass knows all keys up to the batch: what deletes begins to have its time only when nothing before it is left
-    /// that it deletes.
+    /// Returns true if the pass knows all keys up to `batch`. A tombstone or marker gets its delete horizon only once
+    /// the records that it deletes are removed.
     fn is_noted(&self, batch: &BatchView<'_>) -> bool {
         self.noted_to.is_none_or(|noted_to| batch.last_offset() < self.settled_by(noted_to))
     }
 
-    /// Q after a pass that has noted keys so far. Where values may be left in a batch that was passed over, later tombstones stay.
+    /// Returns the `settled` bound after a pass that mapped keys up to `mapped_to`. The bound stops at a skipped batch,
+    /// which may still hold values that later tombstones delete.
     fn settled_by(&self, noted_to: i64) -> i64 {
         if planted!(SettledEarly) {
             return noted_to;
@@ -540,7 +563,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether what deletes may go: its time is over, and there is nothing before it any more that it deletes.
+    /// Returns true if the batch's tombstones or marker may be removed: the delete horizon has passed and the records
+    /// they delete are already removed.
     fn is_due(&self, batch: &BatchView<'_>) -> bool {
         let has_had_its_time = batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.means.now_ms);
         has_had_its_time && batch.last_offset() < self.settled
@@ -549,7 +573,7 @@ impl<'a> Pass<'a> {
     async fn left_of_marker(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
         let sees_all = self.noted_to.is_some();
         let (mut is_over, aborted) = self.transactions.end(batch);
-        // What was aborted went at once; what was committed may be among what this pass does not see.
+        // Aborted records were removed immediately, but committed ones may be in segments that this pass does not read.
         if aborted.is_none() && !sees_all {
             return Ok(Left::Whole);
         }
@@ -570,7 +594,7 @@ impl<'a> Pass<'a> {
             return Ok(Left::Nothing);
         }
         self.group.aborted.extend(aborted);
-        // Those of committed ones go with a pass that sees all, which comes by itself.
+        // Commit markers do not schedule a pass. The next full pass removes them.
         let reminds = aborted.is_some();
         match batch.delete_horizon_ms() {
             None if is_over && sees_all && self.is_noted(batch) => self.dated(batch, batch.bytes(), reminds).await,
@@ -604,7 +628,7 @@ impl<'a> Pass<'a> {
         let kept = unpacked.retain(batch, means.most_batch_bytes, &work, None, keep).await;
         let Some(kept) = self.or_pass_over(batch, kept)? else { return Ok(Left::Whole) };
         let horizon_ms = batch.delete_horizon_ms();
-        // From now on it reminds of its tombstones.
+        // Set the delete horizon, which schedules the removal of the batch's tombstones.
         let is_dated_now = has_tombstone && is_noted && horizon_ms.is_none();
         match kept {
             Retained::Nothing => Ok(Left::Nothing),
@@ -617,8 +641,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// What is left of a batch, with the time from which on its tombstones, or its marker, may go; whether a pass is made then
-    /// for them alone.
+    /// Sets the delete horizon on `retained`, the kept part of `batch`. If `schedules_pass`, a compaction pass becomes
+    /// due at the horizon even without new records.
     async fn dated(&mut self, batch: &BatchView<'_>, left: &[u8], reminds: bool) -> io::Result<Left> {
         let horizon_ms = self.means.now_ms.saturating_add(self.rules.delete_retention_ms);
         self.group.remind(Some(horizon_ms).filter(|_| reminds));
@@ -628,7 +652,7 @@ impl<'a> Pass<'a> {
         let dated = unpacked.retain(&left, means.most_batch_bytes, &work, Some(horizon_ms), |_, _| true).await;
         match self.or_pass_over(batch, dated)? {
             Some(Retained::Part(bytes)) => Ok(Left::Changed(bytes)),
-            other => Err(invalid(format!("with a date a batch came out as {other:?}"))),
+            other => Err(invalid(format!("setting the delete horizon on a batch gave the unexpected result {other:?}"))),
         }
     }
 }
@@ -637,7 +661,7 @@ async fn spend(pace: &Pace, bytes: usize) {
     pace.spend(bytes.div_ceil(BYTES_PER_COST)).await;
 }
 
-/// Removes the files of a segment that is not any log's.
+/// Removes the files of a segment that belongs to no log.
 async fn remove_files(io: &Io, dir: &Path, segment: Segment) -> io::Result<()> {
     for path in [segment.log_path(dir), segment.index_path(dir), segment.transaction_index_path(dir)] {
         match io.remove_file(&path).await {
@@ -648,7 +672,7 @@ async fn remove_files(io: &Io, dir: &Path, segment: Segment) -> io::Result<()> {
     Ok(())
 }
 
-/// Appends whole batches to the segment that is written anew.
+/// Appends complete batches to the compaction output segment.
 async fn append(active: &mut ActiveSegment, batches_bytes: Vec<u8>, received_s: u32) -> io::Result<()> {
     let bytes = Bytes::from(batches_bytes);
     let ends = batches(&bytes).flatten().map(|batch| (batch.base_offset(), batch.last_offset() + 1));

@@ -1,8 +1,9 @@
-//! Removing the files of segments that a log does not have.
+//! Removes orphan segment files: files in a partition directory that the log no longer lists.
 //!
-//! Order: the log's start is durable, then the log forgets the segments before it, then a checkpoint says so durably, and
-//! only then do their files go. A crash between the last two, or between the making of a segment and the checkpoint that
-//! names it, leaves files that nobody knows: they go after the next start. It does not decide where a log starts.
+//! Deletion order: the new log start offset becomes durable, the log drops the segments below it, a checkpoint records
+//! that, and only then are the files removed. A crash before the last step, or between creating a segment and
+//! checkpointing it, leaves orphans that are removed after the next startup. This module does not decide where a log
+//! starts.
 
 use std::io;
 use std::path::Path;
@@ -15,12 +16,14 @@ use crate::log::partition::directory::{self, Label};
 use crate::log::partition::{Log, SharedLog};
 use crate::log::segment::{Segment, SegmentName};
 
-/// Removes the files of segments that the log does not have. Gives whether all are gone: none goes while the durable
-/// checkpoint still names them, or while the log is drained or compacted. Drains and checkpoints wait meanwhile, so it ends with
-/// the first file that goes after `until`. The caller tells those who wait when this is over.
+/// Removes the files of segments that the log does not list. Returns true if none remain.
+///
+/// Removes nothing while the durable checkpoint still lists them, or while the log is being drained or compacted.
+/// Because it blocks drains and checkpoints, it stops after the first removal that ends past `until`. The caller must
+/// wake the waiters afterwards.
 ///
 /// # Errors
-/// If the directory cannot be read or a file not be removed.
+/// If the directory cannot be listed or a file cannot be removed.
 pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
     directory::check(io, log).await?;
     let may_have_dir = log.borrow().may_have_dir();
@@ -33,7 +36,7 @@ pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instan
     if !log.borrow().is_as_checkpointed() {
         return Ok(false);
     }
-    // Nobody makes a segment meanwhile, and whoever deletes the topic waits: its name may be another topic's then.
+    // Block segment creation, and also topic deletion, after which another topic could reuse the directory name.
     let Some(_guard) = Log::try_begin(log, Activity::Prune) else { return Ok(false) };
     let (dir, id, known) = {
         let log = log.borrow();
@@ -66,7 +69,8 @@ async fn remove_all_but(
     io.sync_dir(dir).await.map(|()| unknown.is_empty())
 }
 
-/// The names of files in `dir` that are of segments which are not known; none if the directory is another partition's.
+/// Returns the names of the segment files in `dir` whose segments fail `is_known`. Returns none if the directory
+/// belongs to another partition.
 pub(super) async fn unknown_files(
     io: &Io,
     dir: &Path,
@@ -77,7 +81,8 @@ pub(super) async fn unknown_files(
     let unknown: Vec<_> =
         names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
     if !unknown.is_empty() && Label::of(io, dir).await?.is_of_another(id) {
-        tracing::warn!(partition = %id, "{} names another partition in its partition.metadata: no file there is removed until it names this one", dir.display());
+        tracing::warn!(partition = %id, "the partition.metadata in {} names a different partition; no files there will be deleted until it \
+             names this partition", dir.display());
         return Ok(Vec::new());
     }
     Ok(unknown)

@@ -1,11 +1,12 @@
-//! A log's way to another data directory, while it is written and read.
+//! Moves a log to another data directory while it is being written and read.
 //!
-//! What is sealed is copied first, and of the open segment what will not change any more; what comes meanwhile is copied
-//! too, until little is lacking. For that the log is held still: it takes batches, which the journal has, but nobody drains,
-//! compacts or prunes it. The copy gets a log's name when all of it is on stable storage, and is the log's directory from then
-//! on. The invariant: nothing is written for the log between that name and the end of the hold, so that a crash leaves one
-//! directory, or two of which both are whole; which one is newer says `partition.metadata` ([`Label::moves`]). The old one
-//! goes when nobody reads in it any more.
+//! Sealed segments and the stable part of the active segment are copied first, followed by new data, until little
+//! remains. The log is then locked for the final copy: it still accepts appends into the journal, but is not drained,
+//! compacted or pruned. Once the copy is durable, it is renamed and becomes the partition directory. The old directory
+//! is removed when its last reader has finished.
+//!
+//! Invariant: no file of the log is written between the rename and the unlock. A crash therefore leaves one directory
+//! or two complete ones, and `partition.metadata` tells which is newer ([`PartitionMetadataFile::moves`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,72 +27,72 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::partition::{Log, SharedLog, drain};
 use crate::log::segment::{Segment, SegmentName};
 
-/// What the names of copies begin with that are not a log's directory yet.
+/// Name prefix of the staging directory of a move in progress.
 const MOVING: &str = "@moving-";
-/// With more than this lacking, in bytes, a log is not held still yet: what is drained waits for that.
+/// The log is not locked for the final copy while more than this many bytes remain, because the lock blocks drains.
 const MOST_COPIED_STILL: u64 = 64 << 20;
 
-/// A segment's files besides that of its batches.
+/// Path functions for a segment's files other than its `.log` file.
 const SIDE_FILES: [fn(&Segment, &Path) -> PathBuf; 3] =
     [Segment::index_path, Segment::transaction_index_path, Segment::producers_path];
 
-/// The name of the directory in which a partition's copy grows.
+/// Returns the name of the staging directory into which partition `id` is copied.
 pub(crate) fn copy_name(id: PartitionId) -> String {
     format!("{MOVING}{id}")
 }
 
-/// The partition whose copy grows in a directory of this name.
+/// Parses a staging directory name into its partition. Returns `None` for any other name.
 pub(crate) fn partition_of_copy(name: &str) -> Option<PartitionId> {
     directory::partition_of_other(&format!("@{}", name.strip_prefix(MOVING)?))
 }
 
-/// What a move uses of its core.
+/// The per-core resources that a log directory move uses.
 pub(crate) struct Means<'a> {
-    /// The core's handle to the world.
+    /// The core's I/O handle.
     pub io: &'a Io,
-    /// Told when nobody can say any more which directory is the log's, or what is in it.
+    /// Set if an error leaves it uncertain which directory holds the log, or what that directory contains.
     pub failure: &'a DiskFailure,
-    /// Places for active segments.
+    /// The core's open-file slots for active segments.
     pub places: &'a Places,
-    /// Segments that are open for reading.
+    /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
 }
 
-/// What of a segment is in the copy.
+/// The copy progress of one segment.
 #[derive(Default)]
 struct Copied {
-    /// So many bytes of its batches.
+    /// Bytes of the `.log` file copied so far.
     bytes: u64,
-    /// All of it, as it was then.
+    /// The segment's metadata at the time all its files had been copied; `None` until then.
     whole: Option<Segment>,
 }
 
-/// What has become of a move.
+/// The result of trying to finish a log directory move.
 pub(crate) enum Moved {
-    /// The log is there; this is the directory that it has left.
+    /// The move is complete. Holds the log's old directory.
     From(Rc<Path>),
-    /// Its topic has gone, and the copy with it.
+    /// The topic was deleted, and the copy has been removed.
     Gone,
-    /// Much is lacking again, as after a compaction: it goes on.
+    /// Too much remains to be copied, for example after a compaction. Copying must continue.
     NotYet,
 }
 
-/// A move that has begun.
+/// A move of one log to another data directory, in progress.
 pub(crate) struct Relocation<'a> {
     means: Means<'a>,
     log: SharedLog,
     data_dir: PathBuf,
     copy: PathBuf,
     copied: BTreeMap<SegmentName, Copied>,
-    /// See [`crate::log::Log::rewrites`]; when the copy was begun.
+    /// The value of [`super::Log::rewrites`] when copying started.
     rewrites: (u32, u32),
 }
 
 impl<'a> Relocation<'a> {
-    /// Begins to move a log to `data_dir`. What an earlier try has left there goes.
+    /// Starts moving `log` to `data_dir`, removing any files that an earlier attempt left there.
     ///
     /// # Errors
-    /// If the copy's directory cannot be made.
+    /// If the staging directory cannot be created.
     pub(crate) async fn begin(means: Means<'a>, log: SharedLog, data_dir: &Path) -> io::Result<Relocation<'a>> {
         directory::check(means.io, &log).await?;
         let (copy, rewrites) = (data_dir.join(copy_name(log.borrow().id)), log.borrow().rewrites());
@@ -102,20 +103,20 @@ impl<'a> Relocation<'a> {
         Ok(Relocation { means, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
     }
 
-    /// How many bytes of batches are in the copy, and the offset up to which whole segments are.
+    /// Returns the bytes of batches copied so far, and the offset up to which segments are completely copied.
     pub(crate) fn copied(&self) -> (u64, i64) {
         let whole = self.copied.values().map_while(|copied| copied.whole);
         (self.copied.values().map(|copied| copied.bytes).sum(), whole.last().map_or(0, |segment| segment.end_offset))
     }
 
-    /// Copies a piece of what is lacking; gives its bytes, `None` if little is lacking.
+    /// Copies the next chunk and returns its size in bytes. Returns `None` if little enough remains to finish the move.
     ///
     /// # Errors
-    /// If it cannot be read or written, for another reason than that the log has given it up.
+    /// If a read or write fails, unless the segment file no longer exists.
     pub(crate) async fn copy_next(&mut self) -> io::Result<Option<u64>> {
         let rewrites = self.log.borrow().rewrites();
         if self.rewrites != rewrites {
-            // Other batches may have come in the place of those that were copied.
+            // After a truncation or repair the copied batches may be stale, so start over.
             remove_files(self.means.io, &self.copy, |_| true).await?;
             (self.rewrites, self.copied) = (rewrites, BTreeMap::new());
         }
@@ -124,13 +125,13 @@ impl<'a> Relocation<'a> {
         self.copy_piece_if_there(&segment).await.map(Some)
     }
 
-    /// Copies the next piece of a segment, unless its file is gone: with the segment, or by itself. What is lost is lost in the copy
-    /// too, and keeps no disk from being emptied.
+    /// Copies the next chunk of `segment`, or skips the segment if its file has been deleted or lost. A lost file stays
+    /// missing in the copy, so that it does not prevent evacuating a disk.
     async fn copy_piece_if_there(&mut self, segment: &Segment) -> io::Result<u64> {
         match self.copy_piece(segment).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if self.log.borrow().misses(segment.name()) {
-                    tracing::error!(partition = %self.log.borrow().id, segment = segment.base_offset, "a segment's file is lost, and is not moved");
+                    tracing::error!(partition = %self.log.borrow().id, segment = segment.base_offset, "a segment file is missing; the partition is moved to the new log directory without it");
                 }
                 if self.log.borrow().has_segment(segment.name()) {
                     self.copied.entry(segment.name()).or_default().whole = Some(*segment);
@@ -143,7 +144,7 @@ impl<'a> Relocation<'a> {
         }
     }
 
-    /// How much of the log is not in the copy, in bytes.
+    /// Returns the bytes of the log's segments that have not been copied yet.
     fn lacking_bytes(&self) -> u64 {
         let log = self.log.borrow();
         let lacking = log.segments().iter().map(|segment| match self.copied.get(&segment.name()) {
@@ -160,7 +161,7 @@ impl<'a> Relocation<'a> {
         }
         match segment.sealed {
             true => true,
-            // Its last block will be written again.
+            // The last block of an unsealed segment will still be rewritten.
             false => {
                 let (from, least) = copied.map_or((0, 2 * BLOCK), |copied| (copied.bytes, 2 * DISK_READ_BYTES));
                 segment.size >= from + least as u64
@@ -168,14 +169,15 @@ impl<'a> Relocation<'a> {
         }
     }
 
-    /// Copies the next of a segment's batches, and when there are none its other files.
+    /// Copies the next chunk of the segment's `.log` file or, once that is done, its other files. Returns the bytes of
+    /// batches copied.
     async fn copy_piece(&mut self, segment: &Segment) -> io::Result<u64> {
         let (io, dir) = (self.means.io, self.log.borrow().dir().clone());
         let _permit = self.means.opened.permit().await;
         let copied = self.copied.entry(segment.name()).or_default();
         let path = segment.log_path(&self.copy);
         if copied.bytes < segment.size {
-            // The last block of what was open has been written again since.
+            // Copy the last partial block again, because it may have been rewritten since.
             let from = round_down(copied.bytes as usize) as u64;
             let to = segment.size.min(from + DISK_READ_BYTES as u64);
             let source = io.open(&segment.log_path(&dir), OpenMode::Read).await?;
@@ -195,18 +197,20 @@ impl<'a> Relocation<'a> {
         Ok(0)
     }
 
-    /// Whether there are files of the log that only the last checkpoint names: with the next one they need not be copied.
+    /// Returns true if the directory has files of dropped segments that only the last checkpoint needs. After another
+    /// checkpoint they need not be copied.
     ///
     /// # Errors
-    /// If the log's directory cannot be read.
+    /// If the log's directory cannot be listed.
     pub(crate) async fn has_outdated_files(&self) -> io::Result<bool> {
         outdated_files(self.means.io, &self.log).await.map(|files| !files.is_empty())
     }
 
-    /// Copies the rest and moves the log. Where much has come to lack it only does so if it `must`, for that may always be.
+    /// Locks the log, copies the remainder and switches directories. If much remains, returns `NotYet` unless `force`
+    /// is set, which is needed for a log that never catches up.
     ///
     /// # Errors
-    /// If something cannot be read or written: then the log stays where it is.
+    /// If a read or write fails. The log then stays in its old directory.
     pub(crate) async fn finish(&mut self, must: bool) -> io::Result<Moved> {
         let (log, places) = (self.log.clone(), self.means.places);
         let guard = places.finished().until(|| Log::try_begin(&log, Activity::Move)).await;
@@ -215,7 +219,7 @@ impl<'a> Relocation<'a> {
             return Ok(Moved::NotYet);
         }
         let moved = self.finish_still().await;
-        // Held for ever where a start could take either directory for the log's.
+        // After a fatal error the log stays locked, because the next startup could choose either directory.
         if self.means.failure.is_set() {
             guard.hold_permanently();
         } else {
@@ -233,9 +237,9 @@ impl<'a> Relocation<'a> {
             return Ok(None);
         }
         if let Err(error) = drain::close_active(io, &log).await {
-            // It was of the log itself, not of its copy: what is in the segment may be void.
+            // This flush was of the log itself, not the copy, so the segment's data may be lost.
             if DiskFault::of(&error) == DiskFault::Flush {
-                self.means.failure.set(format!("a flush of a segment that was to move failed: {error}"));
+                self.means.failure.set(format!("flushing a segment before moving it to another log directory failed: {error}"));
             }
             return Err(error);
         }
@@ -268,7 +272,7 @@ impl<'a> Relocation<'a> {
         io.rename(&self.copy, &new).await?;
         let flush = async || io.sync_dir(&self.data_dir).await;
         if let Err(error) = fault::despite_lacks(io, "the move of a partition", flush).await {
-            self.means.failure.set(format!("the new name of a moved partition could not be flushed: {error}"));
+            self.means.failure.set(format!("syncing the target log directory after moving a partition failed: {error}"));
             return Err(error);
         }
         self.means.opened.forget(id);
@@ -276,7 +280,8 @@ impl<'a> Relocation<'a> {
         Ok(Some(old))
     }
 
-    /// Where the log's directory can be: under its name, or its other one if somebody else has that.
+    /// Returns an unused path in the target data directory: the log's current directory name, or else its fallback
+    /// name.
     async fn free_name(&self, old: &Path, id: PartitionId) -> io::Result<PathBuf> {
         let usual = self.data_dir.join(old.file_name().expect("a partition's directory has a name"));
         for name in [usual, self.data_dir.join(other_name(id))] {
@@ -286,32 +291,33 @@ impl<'a> Relocation<'a> {
                 Ok(_) => {}
             }
         }
-        Err(io::Error::new(io::ErrorKind::AlreadyExists, "both names that its directory could have are taken"))
+        Err(io::Error::new(io::ErrorKind::AlreadyExists, "the target log directory already contains both the usual and the fallback directory of this partition"))
     }
 
-    /// Removes the copy of a move that is not to be.
+    /// Cancels the move and removes its staging directory.
     ///
     /// # Errors
-    /// If it cannot be removed.
+    /// If the directory cannot be removed.
     pub(crate) async fn abandon(&self) -> io::Result<()> {
         remove_copy(self.means.io, &self.copy).await
     }
 }
 
-/// Files of segments that the log has no more, as after a compaction. A start may need them until there is a checkpoint.
+/// Returns the files of segments that the log has dropped, for example in a compaction. Recovery may need them until
+/// the next checkpoint.
 async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
     let (dir, id) = (log.borrow().dir().clone(), log.borrow().id);
     match prune::unknown_files(io, &dir, id, |name| log.borrow().has_segment(name)).await {
-        // It has no segment, and so no directory.
+        // A log without segments has no directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         files => files,
     }
 }
 
-/// Removes a copy that nobody needs, unless somebody else has.
+/// Removes a staging directory and its files. Succeeds if it has already been removed.
 ///
 /// # Errors
-/// If it cannot be removed.
+/// If a file or the directory cannot be removed.
 pub(crate) async fn remove_copy(io: &Io, copy: &Path) -> io::Result<()> {
     let removed = async {
         remove_files(io, copy, |_| true).await?;
@@ -330,8 +336,8 @@ async fn remove_files(io: &Io, dir: &Path, which: impl Fn(&str) -> bool) -> io::
     Ok(())
 }
 
-/// Copies what lies between these positions, of which the first is a block's, with all of the last one's block. What cannot
-/// be read is damaged in the copy too.
+/// Copies the byte range `from..to`, rounded up to a full block; `from` must be block-aligned. Unreadable blocks become
+/// zeros, so they are corrupt in the copy too.
 async fn copy_blocks(io: &Io, source: &File, target: &File, from: u64, to: u64) -> io::Result<()> {
     let len = round_up((to - from) as usize);
     let (mut bytes, _) = source.read_around_faults(io, from, len).await?;
@@ -339,7 +345,7 @@ async fn copy_blocks(io: &Io, source: &File, target: &File, from: u64, to: u64) 
     if bytes.is_empty() { Ok(()) } else { target.write_at(from, bytes.freeze()).await }
 }
 
-/// Copies a small file, and flushes it; there may be none.
+/// Copies and flushes a small file. Does nothing if the source does not exist.
 async fn copy_file(io: &Io, from: &Path, to: &Path) -> io::Result<()> {
     let source = match io.open(from, OpenMode::Read).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

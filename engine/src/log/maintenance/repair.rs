@@ -1,9 +1,11 @@
-//! Damage in a segment, written again from another replica's batches.
+//! Repairs a corrupt part of a segment with batches fetched from another replica.
 //!
-//! The invariant: only the bytes that were there are written, so that a crash in the midst leaves the segment no worse than it was.
-//! Those of a run are known by its length and checksum. Where the index has lost these too, they are known by offset and leader
-//! epoch, unless the log is compacted there: one leader has written all of an epoch. So nobody has to ask whether the other replica is
-//! in sync. Where compaction has made the two differ, there is no repair.
+//! Invariant: only the original bytes are written, so a crash during a repair leaves the segment no worse than before.
+//!
+//! Replacement bytes for a checksum range are verified by its length and CRC. If the index entry is lost too, they are
+//! verified by offset and leader epoch, which is sufficient because each epoch has a single leader; this is not
+//! possible in a compacted part of the log. The other replica therefore need not be in sync. Where compaction has made
+//! the replicas differ, no repair is possible.
 
 use std::io;
 use std::ops::Range;
@@ -18,35 +20,36 @@ use crate::log::segment::offset_index::{self, Run};
 use crate::log::segment::{self, ActiveSegment, Segment};
 use crate::record::batch::batches;
 
-/// What a look at the run of an offset has found.
+/// The result of verifying the checksum range that contains an offset.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
-    /// It is as it was written.
+    /// The range matches its checksum.
     Whole,
-    /// It is not.
+    /// This part of the segment is corrupt or missing and can be repaired.
     Damaged(Extent),
-    /// Nobody knows what was there.
+    /// The original contents cannot be determined, so no repair is possible.
     Unknown,
 }
 
-/// A run, or a hole: what lies between two runs of an index that was made again from damaged batches.
+/// A part of a segment to repair: a checksum range, or a *hole*, which is a gap in an index that was rebuilt from
+/// corrupt batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// The offsets that it has.
+    /// The offsets that the region held.
     pub offsets: Range<i64>,
-    /// Where it lies in its segment.
+    /// The region's byte range in the segment file.
     pub positions: Range<u64>,
-    /// CRC-32C over all of a run; `None` of a hole.
+    /// The expected CRC-32C of a checksum range; `None` for a hole.
     pub crc: Option<u32>,
 }
 
 impl Extent {
-    /// Its length in bytes.
+    /// Returns the region's length in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.positions.end - self.positions.start
     }
 
-    /// Whether these are all bytes of the run, or the first batches of the hole.
+    /// Returns true if `bytes` is the original content: the entire checksum range, or the leading batches of a hole.
     fn has_held(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
             return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
@@ -60,25 +63,25 @@ impl Extent {
             }
             (has_all && batch.delete_horizon_ms().is_none() && is_own).then(|| batch.last_offset() + 1)
         });
-        // Offsets and bytes end together.
+        // The batches must reach the hole's end offset exactly when they reach its end position.
         let ends_alike = end.is_some_and(|end| end.cmp(&self.offsets.end) == (bytes.len() as u64).cmp(&self.bytes()));
         ends_alike && (1..=self.bytes()).contains(&(bytes.len() as u64))
     }
 }
 
-/// An extent in its segment.
+/// A repair region together with its segment and index entry.
 struct Located {
     segment: Segment,
-    /// `None` if it is gone.
+    /// The segment's `.log` file; `None` if it is missing.
     file: Option<File>,
     run: Option<Run>,
     extent: Extent,
 }
 
-/// Looks at the run that holds `offset`.
+/// Reads and verifies the checksum range that contains `offset`.
 ///
 /// # Errors
-/// If its segment cannot be opened, or there is a lack of something.
+/// If the segment cannot be opened, or on resource exhaustion.
 pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Finding> {
     let _permit = opened.permit_for(io, log).await?;
     let Some(Located { file, run, extent, .. }) = find(io, log, offset).await? else { return Ok(Finding::Unknown) };
@@ -113,7 +116,8 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
     Ok(extent.map(|extent| Located { segment, file, run, extent }))
 }
 
-/// `None` unless it has had a batch for each of its offsets.
+/// Returns the hole between two index entries. Returns `None` if it is empty or may not have held a record at every
+/// offset, because of compaction or journal corruption.
 fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Option<&Run>) -> Option<Extent> {
     let (from, start) = before.map_or((segment.base_offset, 0), |run| (run.end_offset, run.end_position()));
     let (to, end) = after.map_or((segment.end_offset, segment.size), |run| (run.base_offset, run.position));
@@ -126,10 +130,11 @@ fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Optio
     })
 }
 
-/// Writes `bytes` durably at the beginning of the extent that holds `offset`, if they are what was there. Gives whether they are.
+/// Durably writes `bytes` at the start of the region that contains `offset`, if they match its original content.
+/// Returns true if they were written.
 ///
 /// # Errors
-/// If the disk fails, or there is a lack of something.
+/// On a disk failure or resource exhaustion.
 pub(crate) async fn rewrite(
     io: &Io,
     (opened, places): (&OpenSegments, &Places),
@@ -137,7 +142,7 @@ pub(crate) async fn rewrite(
     offset: i64,
     bytes: &[u8],
 ) -> io::Result<bool> {
-    // Meanwhile nothing is appended to the segment, and it is neither cut nor moved.
+    // The drain lock prevents appends to the segment, truncation and directory moves.
     let guard = drain::begin(log, places).await;
     let written = rewrite_still(io, opened, log, offset, bytes).await;
     drain::end(guard, places);
@@ -151,7 +156,7 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
         return Ok(false);
     }
     let (position, end_position) = (extent.positions.start, extent.positions.start + bytes.len() as u64);
-    // A deleted topic's names may be those of the next one.
+    // A deleted topic's file names may already belong to a new topic.
     let is_there = || log.borrow().misses(segment.name());
     let path = segment.log_path(log.borrow().dir());
     let file = match with_active(log, &segment, |active| active.file().clone()) {
@@ -174,7 +179,7 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
     }
     file.sync().await?;
     log.borrow_mut().on_repaired();
-    // Readers may have indexes that were made again without these batches.
+    // Cached indexes may have been rebuilt without these batches.
     opened.forget(log.borrow().id);
     if extent.crc.is_none() {
         forget_hole(io, log, &segment).await?;
@@ -182,7 +187,7 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
     Ok(true)
 }
 
-/// An active segment finds its runs anew.
+/// Rebuilds the in-memory index after a hole was filled, if `segment` is the active segment.
 async fn forget_hole(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
     let known = with_active(log, segment, |active| active.runs.iter().copied().map(Some).collect::<Vec<_>>());
     let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };
@@ -220,9 +225,9 @@ mod tests {
         assert!(takes(&[&first]) && takes(&[&first, &second]));
         assert!(!takes(&[&first, &batch(6, 4, b"b")]), "another epoch");
         assert!(!takes(&[]) && !takes(&[&second]) && !takes(&[&first[1..]]));
-        assert!(!takes(&[&first, &batch(6, 3, b"")]) && !takes(&[&first, &batch(6, 3, b"bb")]), "other lengths");
+        assert!(!takes(&[&first, &batch(6, 3, b"")]) && !takes(&[&first, &batch(6, 3, b"bb")]), "batches of a different length are rejected");
         let mut flipped = first.clone();
-        *flipped.last_mut().expect("it has bytes") ^= 1;
+        *flipped.last_mut().expect("the batch is not empty") ^= 1;
         assert!(!takes(&[&flipped]));
     }
 

@@ -1,10 +1,14 @@
-//! What of a log its topic's rules keep.
+//! Time- and size-based retention: computes the log start offset that a topic's settings require.
 //!
-//! Kafka's rules (UnifiedLog.deleteOldSegments): whole segments go, oldest first, as long as they are too old, or what
-//! is left without them is as large as it may be. What is in no segment yet counts as the last one. Time is that of
-//! the receipt, for a record from the future does not live for ever, or the record's own, if that is later and not in the
-//! future: the clock may have been behind when it came. Nor is anything older than what came before it. Invariant: only what is durable is given up. It moves nothing: who
-//! asks puts the new start into the journal.
+//! Follows Kafka's rules (`UnifiedLog.deleteOldSegments`): whole segments are deleted, oldest first, while they are too
+//! old or the log would still reach its size limit without them. Undrained batches count as one final segment.
+//!
+//! By default, age is measured from the time of receipt, so a record with a future timestamp does not live forever. The
+//! record's timestamp is used if it is later but not in the future, because the broker's clock may have been behind. A
+//! segment's receive time never counts as earlier than its predecessor's.
+//!
+//! Invariant: only durable records are deleted. This module deletes nothing itself; the caller writes the new start
+//! offset to the journal.
 
 use std::io;
 
@@ -14,18 +18,18 @@ use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::segment::Segment;
 use crate::record::batch::batches;
 
-/// A part of a log that goes as a whole.
+/// A part of a log that retention deletes as a whole: one segment, or all undrained batches.
 struct Part {
     bytes: u64,
-    /// When its newest record came, in milliseconds.
+    /// When the newest record was received, in milliseconds since the Unix epoch.
     received_ms: i64,
-    /// The greatest time that a record of it says, in milliseconds.
+    /// The largest record timestamp, in milliseconds.
     max_timestamp: i64,
     end_offset: i64,
 }
 
 impl Part {
-    /// How old its newest record is at `now_ms`.
+    /// Returns the age of the newest record at `now_ms`, in milliseconds.
     fn age_ms(&self, now_ms: i64, by_record_time: bool) -> i64 {
         let newest_ms = match by_record_time {
             true if self.max_timestamp >= 0 => self.max_timestamp,
@@ -37,8 +41,8 @@ impl Part {
 }
 
 impl Log {
-    /// Where the log is to begin at `now_ms` by its topic's rules; `None` if it stays as it is. Without a time nothing is too
-    /// old.
+    /// Returns the new log start offset that retention requires, or `None` if nothing is due for deletion. If `now_ms`
+    /// is `None`, only the size limit applies.
     pub(crate) fn start_to_keep(&mut self, now_ms: Option<i64>) -> Option<i64> {
         let Retention { ms, bytes, by_record_time } = self.config().retention;
         if (ms < 0 && bytes < 0) || self.durable_end_offset() == self.log_start_offset() {
@@ -52,7 +56,7 @@ impl Log {
         let (mut left, mut start, mut newest_ms) = (self.size_bytes(), self.log_start_offset(), 0);
         for segment in self.segments().iter() {
             let received_ms = match segment.received_s {
-                // Nobody knows; see [`learn_ages`].
+                // The receive time is unknown; see [`backfill_receive_times`].
                 0 => i64::MAX,
                 received_s => i64::from(received_s) * 1000,
             };
@@ -63,7 +67,7 @@ impl Log {
                 return self.as_later_start(start);
             }
             left -= part.bytes;
-            // One without records is where the log goes on, and says nothing about what is before.
+            // An empty segment only marks where the log continues, and must not advance the start offset.
             start = if segment.size > 0 { start.max(part.end_offset) } else { start };
         }
         if let Some(part) = self.undrained_part(newest_ms).filter(|part| goes(part, left)) {
@@ -72,13 +76,15 @@ impl Log {
         self.as_later_start(start)
     }
 
-    /// As much of it as is committed, if the log does not begin there already.
+    /// Caps `start` at the committed end, and returns it if it is above the current log start offset.
     fn as_later_start(&self, start: i64) -> Option<i64> {
         Some(start.min(self.committed_end())).filter(|start| *start > self.log_start_offset())
     }
 
-    /// Whether what is in no segment yet began to come longer ago than a segment may last, and that matters: compaction goes
-    /// through segments alone, and to retention it is one part, which each new record makes young again.
+    /// Returns true if the oldest undrained batch is older than `segment.ms` and is holding up compaction or retention.
+    ///
+    /// Compaction works only on segments. Retention treats all undrained batches as one unit, whose age each new record
+    /// resets.
     pub(crate) fn is_late_for_segment(&self, now_s: u32) -> bool {
         let Some(oldest) = self.undrained_chunks().next() else { return false };
         let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
@@ -89,7 +95,8 @@ impl Log {
             && !self.is_deleted()
     }
 
-    /// What is in no segment yet, and came after `newest_ms`.
+    /// Returns the undrained batches as one retention unit with a receive time of at least `newest_ms`, or `None` if
+    /// there are none.
     fn undrained_part(&self, newest_ms: i64) -> Option<Part> {
         let chunks = || self.undrained_chunks();
         let received_ms = chunks().map(|chunk| i64::from(chunk.received_s) * 1000).max()?;
@@ -99,14 +106,15 @@ impl Log {
         Some(Part { bytes, received_ms: received_ms.max(newest_ms), max_timestamp, end_offset })
     }
 
-    /// What was received in the future, by a clock that was wrong, was received now.
+    /// Clamps receive times to `now_ms`. Later values come from a clock that was wrong.
     fn bound_ages(&mut self, now_ms: i64) {
         let now_s = crate::io::seconds(now_ms);
         self.change_ages(|received_s| received_s.min(now_s));
     }
 
-    /// The clock has been behind by `by_s` seconds since it said `since_s`. What was received in that time is younger than it
-    /// seems, and so is what the clock had taken to be from the future.
+    /// Corrects receive times after the clock was found to have been `by_s` seconds behind since it read `since_s`.
+    /// Shifts all times from `since_s` onwards, including those that were clamped because they seemed to be in the
+    /// future.
     pub(crate) fn correct_ages(&mut self, since_s: u32, by_s: u32) {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }
@@ -116,11 +124,11 @@ impl Log {
     }
 }
 
-/// Segments of an earlier version's checkpoint do not say when they were received: they were when their files were written
-/// last. The log changes at the end of this alone, so that the caller can see to it that the next checkpoint looks at it.
+/// Sets the receive time of segments from older checkpoint versions, which did not store it, to their file's
+/// modification time. The log is changed only at the end, so that the caller can then queue it for the next checkpoint.
 ///
 /// # Errors
-/// If a file cannot be asked.
+/// If a file's modification time cannot be read.
 pub(crate) async fn learn_ages(io: &Io, log: &SharedLog) -> io::Result<()> {
     let without_age = log.borrow().without_age();
     if without_age.is_empty() {
@@ -150,7 +158,8 @@ mod tests {
 
     const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 
-    /// A log of segments of ten records and 100 bytes each, received at these seconds; the last one is unsealed.
+    /// Builds a log with one segment of ten records and 100 bytes for each receive time (in seconds). The last is
+    /// unsealed.
     fn log(received: &[u32], retention: Retention) -> Log {
         let segment = |(index, received_s): (usize, &u32)| {
             let base_offset = index as i64 * 10;
@@ -175,12 +184,12 @@ mod tests {
     fn whole_segments_go_when_they_are_too_old() {
         let rules = Retention { ms: 10_000, ..Retention::ALL };
         let mut log = log(&[10, 20, 30], rules);
-        assert_eq!(log.start_to_keep(None), None, "nobody knows the time");
+        assert_eq!(log.start_to_keep(None), None, "nothing expires without a current time");
         assert_eq!(log.start_to_keep(Some(30_000)), Some(10));
         assert_eq!(log.start_to_keep(Some(30_001)), Some(20));
-        assert_eq!(log.start_to_keep(Some(40_001)), Some(30), "also the one that is not sealed");
+        assert_eq!(log.start_to_keep(Some(40_001)), Some(30), "the unsealed segment expires too");
         log.configure(LogConfig { retention: Retention { by_record_time: true, ..rules }, ..LogConfig::default() });
-        assert_eq!(log.start_to_keep(Some(15_001)), Some(30), "all records say that they are older");
+        assert_eq!(log.start_to_keep(Some(15_001)), Some(30), "all record timestamps are past retention");
         log.configure(LogConfig { retention: Retention::ALL, ..LogConfig::default() });
         assert_eq!(log.start_to_keep(Some(i64::MAX)), None);
     }
@@ -191,7 +200,7 @@ mod tests {
             [(0, Some(30)), (1, Some(20)), (100, Some(20)), (101, Some(10)), (200, Some(10)), (201, None)]
         {
             let mut log = log(&[10, 20, 30], Retention { bytes, ..Retention::ALL });
-            assert_eq!(log.start_to_keep(None), start, "of 300 bytes {bytes} are kept");
+            assert_eq!(log.start_to_keep(None), start, "retention.bytes={bytes} on a log of 300 bytes");
         }
     }
 
@@ -199,21 +208,21 @@ mod tests {
     fn what_a_wrong_clock_has_put_into_the_future_grows_old_from_now_on() {
         let mut log = log(&[4_000_000_000, 20], Retention { ms: 10_000, ..Retention::ALL });
         assert_eq!(log.start_to_keep(Some(30_000)), None);
-        assert!(log.is_dirty(), "the next start is to know");
+        assert!(log.is_dirty(), "the clamped time must be checkpointed");
         assert_eq!(log.start_to_keep(Some(40_001)), Some(20));
     }
 
     #[test]
     fn what_came_while_the_clock_was_behind_is_not_old_when_it_is_right_again() {
         let mut log = log(&[900, 1_000, 100, 110], Retention { ms: 10_000, ..Retention::ALL });
-        // Since it said 100 it has been 900 seconds behind; the first two are of before.
+        // The clock has been 900 seconds behind since it read 100. The first two segments predate that.
         assert_eq!(log.start_to_keep(Some(110_000)), None);
         log.correct_ages(100, 900);
         assert_eq!(log.start_to_keep(Some(1_010_000)), None);
         assert_eq!(log.start_to_keep(Some(1_020_001)), Some(40));
     }
 
-    /// A start does not know any more that the clock was behind while they came.
+    /// After a restart, the broker no longer knows that the clock was behind when the later segments were received.
     #[test]
     fn nothing_is_older_than_what_came_before_it() {
         let mut log = log(&[1_000, 100, 110], Retention { ms: 10_000, ..Retention::ALL });
@@ -227,14 +236,14 @@ mod tests {
         log.segments_mut()[0].max_timestamp = 1_000_000;
         assert_eq!(log.start_to_keep(Some(1_010_000)), None);
         assert_eq!(log.start_to_keep(Some(1_010_001)), Some(10));
-        // One from the future says nothing.
+        // A future timestamp is ignored.
         log.segments_mut()[0].max_timestamp = i64::MAX;
         assert_eq!(log.start_to_keep(Some(20_000)), None);
         assert_eq!(log.start_to_keep(Some(20_001)), Some(10));
     }
 
-    /// Seed 3111 of the simulation: a full disk had refused the first batch of a segment, and what had been lost before it was
-    /// given up.
+    /// Regression test: a full disk rejected a segment's first batch, and retention then deleted the lost offsets
+    /// before that segment.
     #[test]
     fn an_empty_segment_gives_nothing_up() {
         let mut log = log(&[20], Retention { ms: 10_000, ..Retention::ALL });

@@ -1,5 +1,5 @@
-//! A segment from its beginning to its end, whole checked runs at a time. Where a run is missing, as in an index that was made
-//! again from damaged batches, what lies there is damaged too.
+//! Sequential reads of a whole segment, verified by checksum range. Bytes that no range covers, as after an index was
+//! rebuilt from corrupt batches, also count as corrupt.
 
 use std::io;
 use std::path::Path;
@@ -14,37 +14,38 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::Run;
 use crate::log::segment::{self, Segment};
 
-/// See the module. It counts as a reader while it reads: who goes through a segment may take hours.
+/// Reads a segment from start to end and verifies its checksums. Holds a read permit only during each read, because a
+/// scan can take hours.
 pub(crate) struct Scan {
     file: File,
     runs: Rc<Vec<Run>>,
     next: usize,
-    /// Where that run must begin, and the last one end.
+    /// The byte position at which range `next` must start. It equals `size` at the end of the scan.
     position: u64,
     size: u64,
     opened: OpenSegments,
 }
 
 impl Scan {
-    /// What it holds on the disk: nobody has it open for writing, or that does not matter.
+    /// Opens `segment` for scanning as it is on disk, ignoring any state held by an open writer.
     pub(crate) async fn open(io: &Io, opened: &OpenSegments, dir: &Path, segment: &Segment) -> io::Result<Scan> {
         let _permit = opened.permit().await;
-        // First, so that the index of a segment that has just gone is not taken for damaged.
+        // Open the `.log` file first, so that the index of a just-deleted segment is not mistaken for corrupt.
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
         let mut runs = segment::load_index(io, dir, segment).await?;
         runs.extend(segment.open_run);
         Ok(Scan { file, runs: Rc::new(runs), next: 0, position: 0, size: segment.size, opened: opened.clone() })
     }
 
-    /// The next batches, whole, up to where there is damage; `None` at the end.
+    /// Returns the next verified batches, stopping before any corruption. Returns `None` at the end of the segment.
     ///
     /// # Errors
-    /// `InvalidData` where they are not what was written.
+    /// `InvalidData` if the next range fails its checksum or is missing from the index.
     pub(crate) async fn next(&mut self, io: &Io) -> io::Result<Option<Bytes>> {
         let first = match self.runs.get(self.next) {
             None if self.position == self.size => return Ok(None),
             Some(first) if self.position == first.position => *first,
-            _ => return Err(damaged(format!("no run is known at {} of {} bytes", self.position, self.size))),
+            _ => return Err(damaged(format!("the index has no entry for byte {} of {}", self.position, self.size))),
         };
         let mut end = first.position;
         let wanted = |run: &&Run| {
@@ -69,13 +70,14 @@ impl Scan {
             if planted!(CleanOverDamage) {
                 return Ok(None);
             }
-            return Err(damaged(format!("offset {}", first.base_offset)));
+            return Err(damaged(format!("checksum mismatch at offset {}", first.base_offset)));
         };
         (self.next, self.position) = (self.next + whole, last.end_position());
         Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
     }
 
-    /// Goes on after what [`Scan::next`] could not read, a run or the lack of one; false if that was the end.
+    /// Skips the corrupt range or index gap at which [`Scan::next`] failed. Returns false if the scan was already at
+    /// the end.
     pub(crate) fn pass_over(&mut self) -> bool {
         let next = self.runs.get(self.next).copied();
         let (runs, position) = match next {
@@ -89,7 +91,7 @@ impl Scan {
 }
 
 fn damaged(at: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the segment is damaged: {at}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the segment is corrupt: {at}"))
 }
 
 #[cfg(test)]
@@ -107,7 +109,7 @@ mod tests {
     const DIR: &str = "/t-0";
     const BATCHES: i64 = 40;
 
-    /// A sealed segment of batches of some 40 kB, one record each.
+    /// Writes a sealed segment of single-record batches of about 40 kB each.
     async fn write(io: &Io) -> io::Result<Segment> {
         io.create_dir(Path::new(DIR)).await?;
         let mut active = ActiveSegment::create(io, Path::new(DIR), Segment::new(0)).await?;
@@ -126,7 +128,8 @@ mod tests {
         Ok(Segment { sealed: true, ..active.segment })
     }
 
-    /// The offsets that a scan gives when a block in that batch, if one is named, and the index are lost.
+    /// Scans a segment after zeroing a block of batch `lost`, if given, and removing the index unless `has_index`.
+    /// Returns the offsets read and whether the scan was free of errors.
     fn scanned(lost: Option<u64>, has_index: bool) -> (Vec<i64>, bool) {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -152,12 +155,12 @@ mod tests {
                     Ok(None) => return Ok::<_, io::Error>((offsets, is_whole)),
                     Err(_) => {
                         is_whole = false;
-                        assert!(scan.pass_over(), "there is something to pass over");
+                        assert!(scan.pass_over(), "the corrupt range can be skipped");
                     }
                 }
             }
         });
-        found.expect("a disk that works")
+        found.expect("no faults")
     }
 
     #[test]
@@ -171,7 +174,7 @@ mod tests {
         assert_eq!(scanned(None, false), ((0..BATCHES).collect(), true));
         for lost in [1, 7, 30, BATCHES as u64 - 1] {
             let (offsets, is_whole) = scanned(Some(lost), false);
-            assert!(!is_whole, "whoever compacts must not take batch {lost} for one that never was");
+            assert!(!is_whole, "corrupt batch {lost} must be reported instead of silently skipped");
             assert_eq!(offsets, (0..lost as i64).collect::<Vec<_>>());
         }
     }

@@ -1,7 +1,8 @@
-//! Reading what is at rest, so that damage is known before somebody needs what it has hit.
+//! Scrubbing: verifies stored segments in the background, to find corruption before the data is needed.
 //!
-//! A part of a log at a time: between two of them no file is open. What is damaged stays where it is. A reader is told so and
-//! gets all the rest, and what can be made again from the batches, an index, is. It decides neither when nor how fast.
+//! Each step checks one part of a log, and no file stays open between steps. Corrupt batches are reported but left in
+//! place; readers get an error for them and can read everything else. Corrupt indexes are rebuilt from the batches. The
+//! caller decides when and how fast to scrub.
 
 use std::io;
 use std::ops::Range;
@@ -15,21 +16,22 @@ use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::segment::offset_index::Run;
 use crate::log::segment::{self, Segment, transaction_index};
 
-/// What a look at a part of a log came to.
+/// The result of scrubbing one part of a log.
 #[derive(Debug, Default)]
 pub(crate) struct Looked {
-    /// Where the next part begins.
+    /// The offset at which the next scrub step starts.
     pub next_offset: i64,
-    /// Bytes read.
+    /// The number of segment bytes verified.
     pub bytes: u64,
-    /// Offsets whose records are not what was written.
+    /// The offset ranges found to be corrupt or missing.
     pub damaged: Vec<Range<i64>>,
 }
 
-/// Looks at the batches in segments from `offset` on; `None` if there are none.
+/// Verifies up to about `SCRUB_BYTES` of one segment, starting at `offset`. Returns `None` if no segment has data at or
+/// after `offset`.
 ///
 /// # Errors
-/// If the disk fails, or there is a lack of something.
+/// On a disk failure or resource exhaustion.
 pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Option<Looked>> {
     let _permit = opened.permit_for(io, log).await?;
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
@@ -37,7 +39,7 @@ pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset
     let (from, end) = (offset.max(segment.base_offset), segment.end_offset);
     let mut looked = Looked { next_offset: end, ..Looked::default() };
     let (file, runs) = match disk.files(io).await {
-        // Retention or compaction was faster; or it is lost.
+        // Either retention or compaction has removed the segment, or its file is lost.
         Err(error) if DiskFault::is_of_file(&error) => {
             looked.damaged.extend(log.borrow().misses(segment.name()).then_some(from..end));
             return Ok(Some(looked));
@@ -51,7 +53,7 @@ pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset
         let count = runs[at..].iter().take_while(fits).count().max(1);
         let whole = reader::check_runs(io, &file, &runs[at..at + count]).await?;
         for (run, is_whole) in runs[at..at + count].iter().zip(whole) {
-            // Where no run is, there should be one.
+            // Offsets that no checksum range covers are corrupt.
             let missing = next..run.base_offset.max(next);
             let broken = run.base_offset.max(from)..run.end_offset;
             looked.damaged.extend((!missing.is_empty()).then_some(missing));
@@ -68,7 +70,8 @@ pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset
         drop(file);
         match mend_offset_index(io, log, &segment, &runs).await {
             Err(error) if DiskFault::is_of_file(&error) => {
-                tracing::warn!(partition = %log.borrow().id, segment = segment.base_offset, "its index cannot be written: {error}");
+                tracing::warn!(partition = %log.borrow().id, segment = segment.base_offset, "cannot rewrite the segment's corrupt offset index; it will be rebuilt in memory when \
+                     needed: {error}");
             }
             mended => mended?,
         }
@@ -77,8 +80,8 @@ pub(crate) async fn look(io: &Io, opened: &OpenSegments, log: &SharedLog, offset
     Ok(Some(looked))
 }
 
-/// Stores the `runs` of a sealed segment if its index is damaged, and all of them could be made again. It is not flushed: another
-/// rebuild is all that a crash costs.
+/// Rewrites a sealed segment's corrupt index file from `ranges`, provided that all of them could be rebuilt. The file
+/// is not flushed, because a crash only causes another rebuild.
 async fn mend_offset_index(io: &Io, log: &SharedLog, segment: &Segment, runs: &[Run]) -> io::Result<()> {
     let dir = log.borrow().dir().clone();
     let bytes: u64 = runs.iter().map(|run| u64::from(run.length)).sum();
@@ -88,7 +91,8 @@ async fn mend_offset_index(io: &Io, log: &SharedLog, segment: &Segment, runs: &[
         return Ok(());
     }
     let index = segment::open_alone(io, &segment.index_path(&dir), OpenMode::Create).await?;
-    // The name may be another segment's by now. One that gets it later waits for the file's lock.
+    // The file name may belong to another segment by now. A segment that takes the name later waits for this file's
+    // lock.
     if !is_there() {
         return Ok(());
     }
@@ -100,7 +104,7 @@ async fn mend_offset_index(io: &Io, log: &SharedLog, segment: &Segment, runs: &[
     index.truncate(entries.len() as u64).await
 }
 
-/// Has the transaction index of the sealed segment that ends there made again if it is damaged.
+/// Rebuilds the transaction index of the sealed segment that ends at `end_offset`, if it is corrupt.
 async fn mend_transaction_index(io: &Io, log: &SharedLog, end_offset: i64) -> io::Result<()> {
     let (dir, segments) = {
         let log = log.borrow();

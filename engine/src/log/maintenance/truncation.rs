@@ -1,13 +1,13 @@
-//! Cutting off the end of a log: what a follower has that its leader does not.
+//! Log truncation: removes the records at the end of a follower's log that its leader does not have.
 //!
-//! Rules T1 to T9 of the model `truncation` (`engine/model`). A cut is an entry of the journal with a number of its own,
-//! which all later entries of the log carry; at a replay what was written before it counts only below it. Until it is
-//! durable nothing of the log is drained, and no checkpoint speaks of it.
+//! Implements rules T1 to T9 of the `truncation` model, which make truncation crash-safe. A truncation is a journal
+//! entry with a new truncation count, which all later entries of the log carry. On replay, entries with a lower count
+//! are valid only below the truncation offset. Until the entry is durable, the log is neither drained nor checkpointed.
 //!
-//! A cut lies where a run of a segment begins, so that a segment is cut by forgetting runs: none of its bytes is written
-//! again, and a start can do it too, by what the checkpoint knows. What this takes too much of the log, less than
-//! [`crate::limits::RUN_BYTES`], stands again behind the cut, in the same group of the journal. The log goes on in a new
-//! segment.
+//! A segment is truncated only at the start of a checksum range, by dropping ranges from its metadata. No segment bytes
+//! are rewritten, and recovery can repeat the operation from the checkpoint. The batches between that boundary and the
+//! requested offset, less than [`crate::limits::CHECKSUM_RANGE_BYTES`], are appended again in the same commit group as
+//! the truncation entry. The log then continues in a new segment.
 
 use std::io;
 
@@ -29,26 +29,26 @@ use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{self, Segment, producer_snapshot, transaction_index};
 use crate::record::batch::batches;
 
-/// What a cut uses of its core.
+/// The per-core resources that a truncation uses.
 pub(crate) struct Means<'a> {
-    /// The core's handle to the world.
+    /// The core's I/O handle.
     pub io: &'a Io,
-    /// The journal that the log is in.
+    /// The journal that the log writes to.
     pub journal: &'a Journal,
-    /// Tells when the disk has failed.
+    /// The fatal disk error flag, which aborts the truncation's waits.
     pub failure: &'a DiskFailure,
-    /// Places for active segments.
+    /// The core's open-file slots for active segments.
     pub places: &'a Places,
-    /// Segments that are open for reading.
+    /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
-    /// Whether other replicas could make up for damage. Then none is passed over: what it hides of producers and their transactions
-    /// would stay unknown after its repair.
+    /// True if other replicas could repair corruption. Truncation then fails on corrupt batches instead of skipping
+    /// them, because their producer and transaction state would remain unknown after the repair.
     pub has_others: bool,
 }
 
-/// In an error of `InvalidData`: the log is not cut for damage at this offset.
+/// The payload of an `InvalidData` error: corruption at this offset prevents the truncation.
 #[derive(Debug, thiserror::Error)]
-#[error("what is to stay at {0} is damaged")]
+#[error("cannot truncate the log: records that must be kept are corrupt at offset {0}")]
 pub(crate) struct DamagedAt(pub i64);
 
 impl From<DamagedAt> for io::Error {
@@ -57,26 +57,29 @@ impl From<DamagedAt> for io::Error {
     }
 }
 
-/// Cuts off what a log has at and above `at`, and of a batch that lies across it all; gives the log's new end. Meanwhile it
-/// takes no batches.
+/// Removes all records at or above `at`, including the whole of a batch that spans `at`. Returns the new log end
+/// offset. The log accepts no appends in the meantime.
 ///
 /// # Errors
-/// `InvalidInput` if the log begins later, or was compacted there; `InvalidData` if what is to stay cannot be read. Then
-/// nothing is cut. Others are the disk's.
+/// `InvalidInput` if `at` is below the log start offset or in the compacted part of the log; `InvalidData` if records
+/// that must be kept are unreadable. The log is unchanged in both cases. Other errors come from the disk.
 pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     as_only_cut(means, log, truncate_still(means, log, at)).await
 }
 
-/// Empties a log, which goes on at `start` (rule R19 of the model `replication`). No pass of compaction is under way. That is durable
-/// with the next checkpoint, and nothing may be appended before.
+/// Empties a log and restarts it at offset `start` (replication R19: a follower whose log ends below the leader's log
+/// start restarts there).
+///
+/// Compaction must not be running. The reset becomes durable with the next checkpoint, and nothing may be appended
+/// before that.
 ///
 /// # Errors
-/// The disk's.
+/// If the disk has failed.
 pub(crate) async fn empty(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
     as_only_cut(means, log, empty_still(means, log, start)).await
 }
 
-/// Runs `work` when no other cut of the log is under way; meanwhile the log takes no batches.
+/// Waits for any other truncation of the log to finish, then runs `work` while the log accepts no appends.
 async fn as_only_cut<T>(means: &Means<'_>, log: &SharedLog, work: impl Future<Output = T>) -> T {
     let guard = means.places.finished().until(|| Log::try_begin(log, Activity::Truncate)).await;
     let result = work.await;
@@ -109,7 +112,8 @@ async fn truncate_still(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Resu
         until(means, || log.borrow().is_settled()).await?;
         let guard = drain::begin(log, means.places).await;
         let end = cut(means, log, at).await;
-        // After a failure of the journal memory may know of a cut that there never was: no checkpoint is to say so.
+        // Keep the drain lock after a journal failure, so that no checkpoint records a truncation that never became
+        // durable.
         if means.failure.is_set() {
             guard.hold_permanently();
             return end.and(Err(io::Error::other("the disk has failed")));
@@ -122,11 +126,11 @@ async fn truncate_still(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Resu
     }
 }
 
-/// What a try to cut a log came to.
+/// The result of one attempt to truncate a log.
 enum Cut {
-    /// It ends there.
+    /// The log now ends at this offset.
     Done(i64),
-    /// There is too little room in the journal: for so many bytes.
+    /// The attempt must be repeated once the journal has capacity for this many bytes.
     LacksRoom(usize),
 }
 
@@ -134,14 +138,15 @@ async fn failed(means: &Means<'_>) {
     means.failure.wait().await;
 }
 
-/// Completes when `condition` holds; it is looked at when a group has become durable, and when a drain has ended.
+/// Waits until `condition` is true, rechecking it whenever a commit group is applied or a drain ends. Fails on a fatal
+/// disk error.
 async fn until(means: &Means<'_>, condition: impl Fn() -> bool) -> io::Result<()> {
     let written = means.places.finished().until(|| condition().then_some(()));
     or(means.journal.when_dealt_with(&condition), or(written, failed(means))).await;
     if means.failure.is_set() { Err(io::Error::other("the disk has failed")) } else { Ok(()) }
 }
 
-/// Cuts a log that nobody drains or appends to.
+/// Attempts the truncation. The caller must hold the drain lock and have blocked appends.
 async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     let end = log.borrow().log_end_offset();
     if log.borrow().is_deleted() || at >= end {
@@ -168,12 +173,12 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     if !means.journal.has_room(rest_bytes) {
         return Ok(Cut::LacksRoom(rest_bytes));
     }
-    // Meanwhile the topic may have gone, or what is before.
+    // In the meantime the topic may have been deleted, or the log start offset may have advanced.
     if log.borrow().is_deleted() {
         return Ok(Cut::Done(end));
     }
     log.borrow().check_cut(new_end)?;
-    assert_eq!(log.borrow().log_end_offset(), end, "nothing is appended to a log that is being cut");
+    assert_eq!(log.borrow().log_end_offset(), end, "a log must not be appended to during its truncation");
     if planted!(SegmentsCutEarly)
         && let Some(last) = below.as_ref().and_then(|below| below.0.last)
     {
@@ -183,7 +188,7 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     let id = log.borrow().id;
     let new_end = log.borrow_mut().cut_off(means.journal, at, below);
     means.opened.forget(id);
-    tracing::info!(partition = %id, end, new_end, "the log's end was cut off");
+    tracing::info!(partition = %id, end, new_end, "truncated the log");
     let is_durable = || {
         if planted!(CutCountsBeforeDurable) {
             return true;
@@ -197,7 +202,7 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     Ok(Cut::Done(new_end))
 }
 
-/// Where the run begins that holds the offset; the offset itself if none does.
+/// Returns the base offset of the checksum range that contains `at`, or `at` if no range does.
 async fn run_start(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
@@ -212,7 +217,8 @@ async fn run_start(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i6
     Ok(run.map_or(at, |run| run.base_offset))
 }
 
-/// The batches of a run that end before the end of `offsets`, as they are in its segment.
+/// Reads the complete batches within `offsets`: the part of a checksum range that survives the truncation. Returns
+/// `None` if there are none.
 async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Range<i64>) -> io::Result<Option<Chunk>> {
     let (mut bytes, mut end_offset) = (BytesMut::new(), offsets.start);
     while end_offset < offsets.end {
@@ -231,27 +237,27 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
     Ok((!chunk.bytes.is_empty()).then_some(chunk))
 }
 
-/// What the log has in segments below `at`, where a run begins: neither of its own accord nor by a fault does a file that
-/// cannot be read keep it from being cut. With it the first damage that may hide something of producers.
+/// Computes the state that remains when the segments are truncated to `at`, a checksum range boundary. Missing or
+/// unreadable files do not prevent this. Also returns the first corruption that may hide producer state.
 ///
 /// # Errors
-/// If the disk fails.
+/// On a disk failure.
 async fn below(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<(Below, Option<DamagedAt>)> {
     let (dir, segments) = {
         let log = log.borrow();
         let count = log.segments().partition_point(|segment| segment.end_offset <= at);
         (log.dir().to_owned(), log.segments()[..log.segments().len().min(count + 1)].to_vec())
     };
-    let segment = *segments.last().expect("what is drained is in a segment");
+    let segment = *segments.last().expect("drained records are in a segment");
     let (producers, damage) = producers_at(io, opened, &dir, &segments, at).await?;
     let _permit = opened.permit().await;
     let last = if segment.base_offset < at { Some(shortened(io, &dir, &segments, at).await?) } else { None };
     Ok((Below { at, first_gone: segment.name(), last, producers }, damage))
 }
 
-/// The last of `segments` without what it has at and above `at`.
+/// Returns the metadata of the last of `segments`, truncated to offset `at` and sealed.
 async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64) -> io::Result<Segment> {
-    let segment = *segments.last().expect("there is one to cut");
+    let segment = *segments.last().expect("the log has a segment to truncate");
     let mut runs = match segment::load_index(io, dir, &segment).await {
         Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
         runs => runs?,
@@ -264,7 +270,7 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
     let aborted: Vec<_> = aborted.into_iter().filter(|aborted| aborted.last_offset < at).collect();
     Ok(Segment {
         end_offset: at,
-        // Of one whose index is lost nothing can be read.
+        // Without index entries nothing in the segment is readable, so its size is a placeholder.
         size: runs.last().map_or(1, |run| run.end_position()),
         runs: runs.len() as u32,
         open_run: None,
@@ -277,8 +283,8 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
     })
 }
 
-/// The producers that the log knew at `at`, which the last of `segments` holds: as they were noted where a segment begins,
-/// and what the batches say from there on. Damaged ones say nothing: the first of them is named.
+/// Rebuilds the producer state as of offset `at` in the last of `segments`, from the latest producer snapshot and the
+/// batches after it. Skips corrupt batches and returns the offset of the first.
 async fn producers_at(
     io: &Io,
     opened: &OpenSegments,
@@ -324,11 +330,11 @@ async fn producers_at(
     Ok((producers.at_log_end(), damage))
 }
 
-/// A start has found a cut of which the checkpoint did not know: the log's segments end there, as they do after
-/// [`truncate`].
+/// Truncates the log's segments to `at` as [`truncate`] does. Used by recovery for a truncation that is newer than the
+/// checkpoint.
 ///
 /// # Errors
-/// If the disk fails.
+/// On a disk failure.
 pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<()> {
     directory::check(io, log).await?;
     let (below, _) = below(io, opened, log, at).await?;
@@ -336,16 +342,17 @@ pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog
     Ok(())
 }
 
-/// Cuts the files of segments to what these hold. No checkpoint that names what was behind is the newest any more.
+/// Shortens the files of truncated segments to the lengths in their metadata. The truncation must already be in a
+/// durable checkpoint.
 ///
 /// # Errors
-/// If the disk fails.
+/// On a disk failure.
 pub(super) async fn remove_excess(io: &Io, log: &SharedLog) -> io::Result<()> {
     loop {
         let next = |log: &Log| log.segments().iter().find(|segment| segment.has_excess).copied();
         let (Some(segment), dir) = (next(&log.borrow()), log.borrow().dir().to_owned()) else { return Ok(()) };
         match segment::cut_files(io, &dir, &segment).await {
-            // It is as short as it can be.
+            // A missing or failed file cannot be shortened any further.
             Err(error) if DiskFault::is_of_file(&error) => {}
             cut => cut?,
         }

@@ -1,19 +1,19 @@
 //! The topic configuration that a log applies: segment rolling, retention and compaction.
 
-/// What of a topic's configs a log itself obeys.
+/// The topic settings that control segment rolling, retention and compaction.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LogConfig {
     /// A segment is rolled before it grows beyond this (`segment.bytes`).
     pub segment_bytes: u64,
     /// A segment is rolled when a batch is newer than its first one by more than this (`segment.ms`).
     pub segment_ms: i64,
-    /// The most that is taken off that, at random, for each segment (`segment.jitter.ms`).
+    /// Maximum random jitter subtracted from `segment_ms` for each segment (`segment.jitter.ms`).
     pub segment_jitter_ms: i64,
     /// A segment is rolled when its index would grow beyond this, in bytes (`segment.index.bytes`).
     pub segment_index_bytes: usize,
-    /// What is kept.
+    /// The time and size limits beyond which old segments are deleted.
     pub retention: Retention,
-    /// How it is compacted, if it is.
+    /// The compaction settings; `None` if the topic is not compacted.
     pub compaction: Option<Compaction>,
 }
 
@@ -30,31 +30,32 @@ impl Default for LogConfig {
     }
 }
 
-/// How much of a log is kept.
+/// A topic's retention limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Retention {
-    /// For how long, in milliseconds; a negative number is for ever (`retention.ms`).
+    /// Maximum age in milliseconds; negative means unlimited (`retention.ms`).
     pub ms: i64,
-    /// How many bytes; a negative number is all (`retention.bytes`).
+    /// Size limit per partition in bytes; negative means unlimited (`retention.bytes`).
     pub bytes: i64,
-    /// Whether the age is that of the records' own timestamps, as in Kafka (`retention.time`).
+    /// True if age is measured by record timestamps, as in Kafka, instead of by time of receipt (`retention.time`).
     pub by_record_time: bool,
 }
 
 impl Retention {
-    /// All, for ever.
+    /// Retention without a time or size limit.
     pub(crate) const ALL: Retention = Retention { ms: -1, bytes: -1, by_record_time: false };
 }
 
-/// What a topic's configs ask of compaction. Times are milliseconds.
+/// A topic's compaction settings. Times are in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Compaction {
-    /// The part of a log that must not be clean before a pass is worth it (`min.cleanable.dirty.ratio`).
+    /// The fraction of the log that must be dirty to trigger compaction (`min.cleanable.dirty.ratio`).
     pub min_dirty_ratio: f64,
-    /// Younger records stay as they are (`min.compaction.lag.ms`).
+    /// Records younger than this are not compacted (`min.compaction.lag.ms`).
     pub min_lag_ms: i64,
-    /// Older ones ask for a pass whatever the ratio is (`max.compaction.lag.ms`).
+    /// Dirty records older than this trigger compaction regardless of the dirty ratio (`max.compaction.lag.ms`).
     pub max_lag_ms: i64,
-    /// How long tombstones and markers stay after the first pass that has seen them (`delete.retention.ms`).
+    /// How long tombstones and transaction markers are kept after the first compaction pass that sees them
+    /// (`delete.retention.ms`).
     pub delete_retention_ms: i64,
 }

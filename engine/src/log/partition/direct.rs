@@ -1,13 +1,19 @@
-//! Large appends past the journal: a log's big batches go straight to its segment, and the journal holds where.
+//! Journal bypass: large batches are written directly to their segment, and the journal stores only their location.
 //!
-//! So big data is written once. The order is what a crash tests: what the log has above its drained end is drained,
-//! then the batches are written to the segment with their flush, and only then an [`Extent`] of them enters a group of
-//! the journal: one that is in a whole group is always durable. They count as durable, and as drained, when that group
-//! is. While batches wait here, every later one of the log waits for them, whatever its size: its offsets come later
-//! and its place in the segment does too. Recovery reads an extent's bytes from the segment and takes them over like
-//! any other entry's; how many that may be is bounded by checkpoints (see `shard::storage::housekeeping`).
+//! Large data is then written once instead of twice. Crash safety depends on this order:
 //!
-//! A full disk is no failure: then what waits goes to the journal as bytes.
+//! 1. The log's earlier batches are drained to the segment.
+//! 2. The new batches are written to the segment and flushed.
+//! 3. An [`Extent`] that points to them is appended to the journal.
+//!
+//! An extent in a valid commit group therefore always refers to durable data. The batches count as durable and drained
+//! once that commit group is durable. While batches are queued here, all later appends to the log queue behind them,
+//! whatever their size, to preserve offset order.
+//!
+//! Recovery reads an extent's bytes from the segment and replays them like any other entry. Housekeeping triggers
+//! checkpoints to limit that amount.
+//!
+//! If the disk is full, the queued batches are written to the journal instead.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,23 +28,23 @@ use crate::log::journal::commit_group::{Entry, EntryKind, crc_of_batches};
 use crate::log::segment::chunk::{Chunk, batches_in};
 use crate::log::segment::extent::Extent;
 
-/// Batches that wait for their segment, as one journal entry will name them.
+/// Consecutive batches queued for a direct segment write. They will share one extent.
 struct Waiting {
     base_offset: i64,
     end_offset: i64,
     bytes: Vec<u8>,
 }
 
-/// What of a log is on its way past the journal.
+/// A log's batches that bypass the journal and are not durable yet.
 #[derive(Default)]
 pub(super) struct Direct {
-    /// Whether a writer is at work: all that is appended waits for it.
+    /// True while a bypass writer is running. All appends to the log are then queued here.
     is_open: bool,
     waiting: VecDeque<Waiting>,
     waiting_bytes: usize,
-    /// Of the write under way, or of one that is tried again.
+    /// Batches of the write that is in progress or will be retried.
     writing: VecDeque<Chunk>,
-    /// In the segment; their extents are in the journal and not yet durable there.
+    /// Batches already in the segment, whose extents are appended to the journal but not durable yet.
     named: VecDeque<Chunk>,
 }
 
@@ -47,7 +53,8 @@ impl Direct {
         self.is_open
     }
 
-    /// From now on appends wait here for a writer; whether there was none.
+    /// Routes future appends to this queue. Returns true if the queue was closed, in which case a writer must be
+    /// started.
     pub(super) fn open(&mut self) -> bool {
         !std::mem::replace(&mut self.is_open, true)
     }
@@ -56,7 +63,7 @@ impl Direct {
         self.waiting_bytes < DIRECT_QUEUE_BYTES
     }
 
-    /// Takes a copy of a batch, which `patch` completes. Small ones share an entry.
+    /// Queues a copy of `batch` and applies `patch` to the copy. Small batches share an extent.
     pub(super) fn push(&mut self, base_offset: i64, end_offset: i64, batch: &[u8], patch: impl FnOnce(&mut [u8])) {
         self.waiting_bytes += batch.len();
         let shares = self.waiting.back().is_some_and(|last| last.bytes.len() + batch.len() <= EXTENT_BYTES);
@@ -64,14 +71,14 @@ impl Direct {
             let bytes = Vec::with_capacity(batch.len());
             self.waiting.push_back(Waiting { base_offset, end_offset, bytes });
         }
-        let last = self.waiting.back_mut().expect("one was just there");
+        let last = self.waiting.back_mut().expect("the queue has an entry for this batch");
         let start = last.bytes.len();
         last.bytes.extend_from_slice(batch);
         last.end_offset = end_offset;
         patch(&mut last.bytes[start..]);
     }
 
-    /// What it holds in memory, in bytes.
+    /// Returns the size of all batches held in memory, in bytes.
     pub(super) fn bytes(&self) -> usize {
         let chunks = self.writing.iter().chain(&self.named);
         self.waiting_bytes + chunks.map(|chunk| chunk.bytes.len()).sum::<usize>()
@@ -82,7 +89,8 @@ impl Direct {
         writing.or(self.waiting.front().map(|waiting| waiting.base_offset))
     }
 
-    /// Gives the next write so much to take from as it may be large; it was received by then.
+    /// Moves queued batches to `writing` until they fill one segment write, and sets their receive time to
+    /// `received_s`.
     fn take_waiting(&mut self, received_s: u32) {
         let mut bytes: usize = self.writing.iter().map(|chunk| chunk.bytes.len()).sum();
         while bytes < SEGMENT_WRITE_BYTES {
@@ -94,28 +102,31 @@ impl Direct {
         }
     }
 
-    /// The batches that end at or before this offset are in the segment and in the journal's hands.
+    /// Removes the batches below `end_offset` from `writing`, after they or their extents have been appended to the
+    /// journal.
     fn written(&mut self, end_offset: i64) {
         while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
             self.writing.pop_front();
         }
-        // The rest of one that a segment's end has cut in two is for the next segment, or for the journal.
+        // A chunk was split at the end of a segment. The remainder goes to the next segment or to the journal.
         if let Some(cut) = self.writing.front_mut().filter(|chunk| chunk.base_offset < end_offset) {
             cut.bytes = batches_in(&cut.bytes, end_offset..i64::MAX);
             cut.base_offset = end_offset;
         }
     }
 
-    /// The batches of an extent that is durable in this journal file.
+    /// Removes and returns the batches of the extent `entry`, which has become durable in journal file `file_sequence`.
     pub(super) fn durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
-        let chunk = self.named.pop_front().expect("only this start's own extents become durable");
-        assert_eq!((chunk.base_offset, chunk.end_offset), (entry.base_offset, entry.end_offset), "in their order");
+        let chunk = self.named.pop_front().expect("a newly durable extent was written by this process");
+        assert_eq!((chunk.base_offset, chunk.end_offset), (entry.base_offset, entry.end_offset), "extents must become durable in append order");
         Chunk { file_sequence, received_s: entry.received_s, ..chunk }
     }
 }
 
-/// Writes what waits, until nothing does. With an error, or when it must not go on, nothing waits either: the journal has
-/// it, unless a flush has failed. There is one writer of a log at a time, and none while the log is drained or flushed.
+/// Writes the log's bypass queue to its segments until the queue is empty.
+///
+/// On an error, or when `should_continue` returns false, the remaining batches go to the journal instead, unless the
+/// error is a failed flush. A log has at most one writer at a time, and none while it is being drained or flushed.
 pub(crate) async fn write_waiting(
     io: &Io,
     log: &SharedLog,
@@ -133,14 +144,15 @@ pub(crate) async fn write_waiting(
             end(&mut log.borrow_mut());
             return Ok(());
         };
-        // What comes before is in the journal's hands, and gets its place in the segment first.
+        // Earlier batches are in the journal and must reach the segment first.
         is_durable(log, journal, first).await;
         journal.room(EXTENTS_ROOM).await;
         let guard = drain::begin(log, places).await;
         let result = write_some(io, log, journal, places).await;
         drain::end(guard, places);
         if let Err(error) = result {
-            // A failed flush ends the log. A checkpoint that made room for what waits would believe the next one.
+            // A failed flush is fatal for the log. Falling back could trigger a checkpoint, which would wrongly trust
+            // the next flush.
             if DiskFault::of(&error) != DiskFault::Flush {
                 give_to_journal(log, journal).await;
             }
@@ -149,13 +161,13 @@ pub(crate) async fn write_waiting(
     }
 }
 
-/// Nothing waits any more.
+/// Clears and closes the log's bypass queue.
 fn end(log: &mut Log) {
     log.direct = Direct::default();
     log.count_direct();
 }
 
-/// Completes when the log is durable up to `offset`, or gone.
+/// Waits until the log is durable up to `offset` or has been deleted.
 async fn is_durable(log: &SharedLog, journal: &Journal, offset: i64) {
     let reached = || {
         let log = log.borrow();
@@ -164,8 +176,10 @@ async fn is_durable(log: &SharedLog, journal: &Journal, offset: i64) {
     journal.when_dealt_with(reached).await;
 }
 
-/// One write to the segment, and its extents. Nothing has happened, to be tried again, if meanwhile the journal has lost
-/// its room for them: to wait for it here would keep the checkpoint from making some.
+/// Performs one segment write and appends its extents to the journal.
+///
+/// If the journal no longer has capacity for the extents, returns without effect so that the caller retries. Waiting
+/// here would block the checkpoint that frees journal space.
 async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places) -> io::Result<()> {
     drain::drain_pieces(io, log, places).await?;
     drain::open_active(io, log, places).await?;
@@ -180,7 +194,7 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places
         drain::roll(io, log, base_offset).await?;
     }
     let bytes = piece.bytes();
-    let write = log.borrow().segments.active.as_ref().expect("a piece has its segment").prepare_append(&bytes);
+    let write = log.borrow().segments.active.as_ref().expect("the active segment is open before a write").prepare_append(&bytes);
     if planted!(ExtentBeforeSegmentFlush) {
         write.run().await?;
     } else {
@@ -199,9 +213,9 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places
     Ok(())
 }
 
-/// Puts into the journal where these batches are.
+/// Appends one extent to the journal for each of `chunks`, which were just written to the active segment.
 fn name_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
-    let segment = log.segments.active.as_ref().expect("they were just written to it").segment;
+    let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
     let mut position = segment.size;
     for chunk in chunks {
         let length = chunk.bytes.len() as u32;
@@ -215,7 +229,7 @@ fn name_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     }
 }
 
-/// What waits goes to the journal as bytes, in its order.
+/// Appends the queued batches to the journal as ordinary entries, in order, and closes the queue.
 async fn give_to_journal(log: &SharedLog, journal: &Journal) {
     loop {
         let chunk = {

@@ -1,9 +1,10 @@
-//! A partition's directory: whose it is, how it comes to be, and how its files go.
+//! Partition directories: ownership checks, creation and removal.
 //!
-//! The data directory is also the operator's: a backup may lie in it under a name that looks like a partition's. The
-//! invariant: a file is removed only under a name that the log itself gives, and a log reads and writes only in a
-//! directory that is its own. Where its usual one is taken or cannot be made, it has another, `@<topic id>-<partition>`,
-//! for as long as it lives.
+//! Operators also use the data directory, so it may hold a backup whose name looks like a partition's.
+//!
+//! Invariants: only files with names that a log itself generates are removed, and a log reads and writes only in a
+//! directory that it owns. If the usual directory is occupied or cannot be created, the log permanently uses the
+//! fallback directory `@<topic id>-<partition>`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,50 +18,51 @@ use crate::log::PartitionId;
 use crate::log::segment::SegmentName;
 use crate::protocol::Uuid;
 
-/// Names the topic id of a partition's directory, as in Kafka.
+/// Name of the file that records a partition directory's topic id, as in Kafka.
 pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
-/// Begin lines in it that Kafka's has not, and passes over.
+/// Prefixes of the lines that Corelog adds to `partition.metadata`. Kafka ignores these lines.
 const PARTITION: &str = "partition: ";
 const MOVES: &str = "moves: ";
-/// What the names of a segment's files end in.
+/// The file extensions of a segment's files.
 const SEGMENT_FILES: [&str; 5] = ["log", "index", "txnindex", "producers", "log.deleted"];
-/// Kafka's, without records.
+/// Name of Kafka's leader epoch file, which holds no records.
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 
-/// What a log knows of the directory of its name.
+/// Whether a log has verified that it owns the directory at its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// It has no segment, and needs none. One that is there may be anybody's.
+    /// The log has no segments and needs no directory. An existing directory may belong to something else.
     None,
-    /// Its segments should be there; it has not looked since the start.
+    /// The log's segments should be in the directory, but ownership has not been checked since startup.
     Unchecked,
-    /// It is there, and the log's own.
+    /// The directory exists and belongs to the log.
     Own,
 }
 
-/// What a directory's `partition.metadata` says.
+/// The parsed `partition.metadata` file of a partition directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Label {
-    /// The topic that it belongs to.
+    /// The topic that owns the directory; `None` if the line is missing or invalid.
     pub topic_id: Option<Uuid>,
-    /// Which partition of it; neither Kafka nor older builds say that.
+    /// The partition index; `None` if the line is missing or invalid. Kafka and older builds do not write it.
     pub partition: Option<i32>,
-    /// How often its log had been moved when it came to be here: of two directories of one log the newer has more.
+    /// How many times the log had been moved between log directories when this one was created. Of two directories of
+    /// the same log, the newer has the higher count.
     pub moves: u32,
 }
 
 impl Label {
-    /// Reads it; one that is not there says nothing, and a part that cannot be read neither.
+    /// Reads `partition.metadata` in `dir`. A missing file or an unreadable part yields default values.
     ///
     /// # Errors
-    /// If it cannot be opened.
+    /// If the file exists but cannot be opened.
     pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Label> {
         let file = match io.open(&dir.join(PARTITION_METADATA), OpenMode::Read).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Label::default()),
             file => file?,
         };
         let (text, _) = file.read_around_faults(io, 0, BLOCK).await?;
-        // A crash may have come before the file was cut to its length.
+        // A crash may have happened before the block padding was truncated.
         Ok(Label::parse(String::from_utf8_lossy(&text).trim_end_matches('\0')))
     }
 
@@ -74,41 +76,42 @@ impl Label {
         Label { topic_id, partition, moves: said(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0) }
     }
 
-    /// Whether it says that it is another partition's. A damaged letter changes two bytes of the own topic id at most.
+    /// Returns true if the file names a partition other than `id`. A topic id that differs in at most two bytes counts
+    /// as the same, because one corrupt character can cause that.
     pub(crate) fn is_of_another(&self, id: PartitionId) -> bool {
         let differs = |said: Uuid| said.0.iter().zip(id.topic_id.0).filter(|(said, own)| **said != *own).count() > 2;
         self.topic_id.is_some_and(differs) || self.partition.is_some_and(|said| said != id.partition)
     }
 
-    /// Whether it says that it is this one's.
+    /// Returns true if the file has the topic id of `id` and does not name a different partition index.
     pub(crate) fn is_of(&self, id: PartitionId) -> bool {
         self.topic_id == Some(id.topic_id) && !self.is_of_another(id)
     }
 }
 
-/// The index with a checksum: a damaged digit would name another partition.
+/// Formats the partition index with a checksum, so that a corrupt digit is not mistaken for another partition.
 fn partition_line(id: PartitionId) -> String {
     format!("{} ({:08x})", id.partition, crc32c::crc32c(id.to_string().as_bytes()))
 }
 
-/// What a directory holds.
+/// A summary of the files in a partition directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// Whose it says it is.
+    /// The directory's `partition.metadata`, which names its owner.
     pub label: Label,
-    /// Whether there are files of records.
+    /// True if the directory holds a segment's `.log` file.
     pub has_records: bool,
-    /// Whether there is anything that no log has put there.
+    /// True if the directory holds an entry that a log would not have created.
     pub has_foreign: bool,
-    /// Whether there is nothing at all.
+    /// True if the directory has no entries.
     pub is_empty: bool,
 }
 
 impl Contents {
-    /// Looks what is in a directory.
+    /// Lists `dir` and summarizes its entries.
     ///
     /// # Errors
-    /// If it is not there or cannot be read.
+    /// If the directory does not exist or cannot be read.
     pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Contents> {
         let entries = io.read_dir(dir).await?;
         let says = entries.iter().any(|entry| entry.name == PARTITION_METADATA && !entry.is_dir);
@@ -120,7 +123,8 @@ impl Contents {
         })
     }
 
-    /// Whether a log without a segment may put its files there: what an earlier try has left is its own.
+    /// Returns true if partition `id`, which has no segments yet, may use the directory. Leftovers of its own earlier
+    /// attempt are acceptable.
     fn may_be_taken_by(&self, id: PartitionId, dir: &Path) -> bool {
         let is_other = dir.file_name().is_some_and(|name| *name == *other_name(id));
         let is_own = is_other || self.label.is_of(id) || self.label.topic_id.is_none() && !self.has_records;
@@ -128,10 +132,11 @@ impl Contents {
     }
 }
 
-/// Whether the directory of the log's name is its own. One in which it has segments is, unless it says otherwise.
+/// Returns true if the log owns the directory at its path. A log with segments is assumed to own it unless
+/// `partition.metadata` names another partition.
 ///
 /// # Errors
-/// If there is a lack of something.
+/// On resource exhaustion.
 pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
     let (claim, dir, id) = (log.borrow().claim, log.borrow().dir.clone(), log.borrow().id);
     if planted!(DirectoryTakenByName) && claim == Claim::Unchecked {
@@ -150,65 +155,71 @@ pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
     Ok(label.is_of(id) || claim == Claim::Unchecked && !label.is_of_another(id))
 }
 
-/// To be asked before a log's segments are opened: their names are the same in all partitions, and a start goes by the name of
-/// their directory. It reads a file once in a log's life, or until the right directory is there.
+/// Verifies that the log owns its directory. Call this before opening segments: their file names are the same in all
+/// partitions, and startup finds directories by name only.
+///
+/// Reads `partition.metadata` on each call until ownership is confirmed.
 ///
 /// # Errors
-/// If the directory is another partition's, or there is a lack of something.
+/// If the directory belongs to another partition, or on resource exhaustion.
 pub(crate) async fn check(io: &Io, log: &SharedLog) -> io::Result<()> {
     if log.borrow().claim != Claim::Unchecked || is_logs_own(io, log).await? {
         return Ok(());
     }
     let what =
-        "is another partition's by its partition.metadata, and is left alone; put the right directory in its place";
+        "belongs to another partition according to its partition.metadata and will not be used; replace it \
+         with the correct directory";
     Err(io::Error::other(format!("{} {what}", log.borrow().dir.display())))
 }
 
-/// Whether it has a name that only a log gives.
+/// Returns true if `entry` is a file with a name that a log generates.
 fn is_own(entry: &DirEntry) -> bool {
     !entry.is_dir
         && (entry.name == PARTITION_METADATA || entry.name == LEADER_EPOCHS || segment_of(&entry.name).is_some())
 }
 
-/// The segment that has a file of this name; none for a copy that somebody has made of one, as `<segment>.log.bak`.
+/// Returns the segment that the file `name` belongs to, or `None` for other files, including copies such as
+/// `<segment>.log.bak`.
 pub(in crate::log) fn segment_of(name: &str) -> Option<SegmentName> {
     SegmentName::of(name).filter(|(_, ending)| SEGMENT_FILES.contains(ending)).map(|(segment, _)| segment)
 }
 
-/// The name of a segment's file that is of no use any more, as in Kafka.
+/// Returns `path` with the suffix `.deleted`, which marks an obsolete segment file, as in Kafka.
 pub(super) fn set_aside_name(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".deleted");
     name.into()
 }
 
-/// The name of the directory that a partition has where its usual one is not to be had. No topic's begins so.
+/// Returns the directory name that a partition uses when its usual name is unavailable. No topic name starts with `@`.
 pub fn other_name(id: PartitionId) -> String {
     format!("@{id}")
 }
 
-/// The partition whose other directory has this name.
+/// Parses a fallback directory name into its partition. Returns `None` for any other name.
 pub(crate) fn partition_of_other(name: &str) -> Option<PartitionId> {
     let (topic_id, partition) = name.strip_prefix('@')?.rsplit_once('-')?;
     let id = PartitionId { topic_id: topic_id.parse().ok()?, partition: partition.parse().ok()? };
     (other_name(id) == name).then_some(id)
 }
 
-/// The partitions that have another directory than their usual one, by what the data directory holds.
+/// Returns the partitions that have a fallback directory among the data directory's `entries`.
 pub(crate) fn others(entries: &[DirEntry]) -> BTreeSet<PartitionId> {
     entries.iter().filter_map(|entry| partition_of_other(&entry.name)).collect()
 }
 
-/// Makes the directory of a log that has no segment, with its name on stable storage; leaves in `dir` where it is: there, or
-/// beside it if that is somebody else's or cannot be made. Once the other one has been begun it stays the log's, also with
-/// an error: a start that finds it takes it for the log's, and looks for segments nowhere else.
+/// Durably creates the directory of a log that has no segments.
+///
+/// If `dir` belongs to something else or cannot be created, it is changed to the fallback directory. That change stays
+/// even on error, because a startup that finds the fallback directory looks for the log's segments only there.
 ///
 /// # Errors
-/// If neither can be made.
+/// If neither directory can be created.
 pub(crate) async fn make(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Result<()> {
     match make_at(io, dir, id).await {
         Err(error) if DiskFault::is_of_file(&error) => {
-            tracing::warn!(partition = %id, "{} cannot be its directory ({error}): it has another one", dir.display());
+            tracing::warn!(partition = %id, "cannot use {} as the partition directory ({error}); using a directory named after the topic id \
+                 instead", dir.display());
             dir.set_file_name(other_name(id));
             make_at(io, dir, id).await
         }
@@ -216,16 +227,16 @@ pub(crate) async fn make(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Res
     }
 }
 
-/// Makes it with Kafka's `partition.metadata` in it, at that place.
+/// Durably creates the partition directory at exactly `dir`, including its `partition.metadata`.
 ///
 /// # Errors
-/// If it cannot be made, or is somebody else's.
+/// If the directory cannot be created or belongs to something else.
 pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<()> {
     let moves = match io.create_dir(dir).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             let contents = Contents::of(io, dir).await?;
             if !contents.may_be_taken_by(id, dir) {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it holds what is not this partition's"));
+                return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the directory holds files that do not belong to this partition"));
             }
             contents.label.moves
         }
@@ -235,10 +246,10 @@ pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<
     io.sync_dir(dir.parent().expect("a partition's directory is in the data directory")).await
 }
 
-/// Writes into a directory whose it is, and how often its log has been moved.
+/// Durably writes `partition.metadata` in `dir`, with the owning partition and the log's move count.
 ///
 /// # Errors
-/// If that cannot be written, or not be flushed.
+/// If the file cannot be written or flushed.
 pub(in crate::log) async fn identify(io: &Io, dir: &Path, id: PartitionId, moves: u32) -> io::Result<()> {
     let mut text = format!("version: 0\ntopic_id: {}\n{PARTITION}{}", id.topic_id, partition_line(id));
     if moves > 0 {
@@ -250,15 +261,15 @@ pub(in crate::log) async fn identify(io: &Io, dir: &Path, id: PartitionId, moves
     file.write_at(0, block.freeze()).await?;
     file.truncate(text.len() as u64).await?;
     file.sync().await?;
-    // Records never outlive what says whose they are.
+    // Records must never survive a crash without the file that identifies their partition.
     io.sync_dir(dir).await
 }
 
-/// Removes a directory with the files that logs have put there, last the one that says whose they are: a start goes on with
-/// what a crash leaves. One file that cannot be removed keeps no other.
+/// Removes the files that logs created in `dir`, then the directory. `partition.metadata` goes last, so that startup
+/// can finish the removal after a crash. A failure on one file does not stop the others from being removed.
 ///
 /// # Errors
-/// The first one; or if something else is in it, which stays.
+/// The first failed removal, or an error if the directory holds foreign entries, which are kept.
 pub(crate) async fn remove(io: &Io, dir: &Path) -> io::Result<()> {
     let mut result = Ok(());
     let mut entries = io.read_dir(dir).await?;

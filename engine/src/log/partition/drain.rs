@@ -1,10 +1,13 @@
-//! Moving a log's bytes from the journal into its segments.
+//! The drain: copies batches that are durable in the journal into a log's segment files.
 //!
-//! Off the path of every acknowledgement. Invariant: at most one drain of a log at a time, and the log's
-//! drained end moves only after the write is complete; that it is flushed is the checkpoint's matter.
+//! Draining runs in the background, outside the acknowledgement path. Flushing the drained data is left to the
+//! checkpoint.
 //!
-//! A segment that takes no more writes, or cannot be opened again, costs what it holds and no more: it is left as it
-//! is, and the log goes on in a new one. What asks for an operation is cleared when that has succeeded, not before.
+//! Invariants: a log has at most one drain at a time, and its drained end offset advances only after the write has
+//! completed. A flag that requests an operation is cleared only after that operation has succeeded.
+//!
+//! A segment that cannot be written or reopened is abandoned as it is, and the log continues in a new segment. At most
+//! the contents of that one segment are lost.
 
 use std::io;
 use std::ops::Range;
@@ -25,12 +28,12 @@ use crate::log::segment::offset_index::ENTRY_BYTES;
 use crate::log::segment::{ActiveSegment, Indexes, Segment, SegmentSync, producer_snapshot, time_of};
 use crate::record::batch::{BatchView, batches};
 
-/// What one write to a segment takes.
+/// The batches selected for one segment write.
 pub(super) struct Piece {
-    /// Whole batches, with their offsets.
+    /// Complete batches with their offset ranges.
     pub(super) chunks: Vec<Chunk>,
     pub(super) end_offset: i64,
-    /// Whether a new segment begins with it.
+    /// The base offset of the new segment, if the log must roll before this write.
     pub(super) rolls: Option<i64>,
 }
 
@@ -40,7 +43,8 @@ impl Piece {
     }
 }
 
-/// Drains all that is durable, once a segment that is being closed is. Returns at once if a drain of the log is under way.
+/// Writes all of the log's durable, undrained batches to its segments. First waits for a segment close in progress.
+/// Returns immediately if another drain of the log is running.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
     places.finished().until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
@@ -49,7 +53,7 @@ pub(crate) async fn drain(io: &Io, log: &SharedLog, places: &Places) -> io::Resu
     result
 }
 
-/// Waits until no drain of the log is under way, and begins one.
+/// Waits for the log's drain lock and acquires it.
 pub(in crate::log) async fn begin<'a>(log: &'a SharedLog, places: &Places) -> ActivityGuard<'a> {
     places.finished().until(|| Log::try_begin(log, Activity::Write)).await
 }
@@ -60,7 +64,7 @@ pub(in crate::log) fn end(guard: ActivityGuard<'_>, places: &Places) {
     places.finished().ring();
 }
 
-/// Drains all that is durable, within a drain that the caller has begun.
+/// Writes all durable, undrained batches to segments. The caller must hold the log's drain lock.
 pub(super) async fn drain_pieces(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
     let (mut was_left, mut rolls) = (false, 0);
     loop {
@@ -79,7 +83,7 @@ pub(super) async fn drain_pieces(io: &Io, log: &SharedLog, places: &Places) -> i
             rolls += 1;
         }
         let bytes = piece.bytes();
-        let write = log.borrow().segments.active.as_ref().expect("a piece has its segment").prepare_append(&bytes);
+        let write = log.borrow().segments.active.as_ref().expect("the active segment is open before a write").prepare_append(&bytes);
         if let Err(error) = write.run().await {
             let may_go_on = DiskFault::is_of_file(&error) && !std::mem::replace(&mut was_left, true);
             if !may_go_on {
@@ -93,27 +97,28 @@ pub(super) async fn drain_pieces(io: &Io, log: &SharedLog, places: &Places) -> i
     }
 }
 
-/// The active segment takes no more writes: what it holds stays where it is, and the log goes on in a new one.
+/// Abandons the active segment after a write error. Its contents are kept, and the log continues in a new segment.
 async fn leave_active(io: &Io, log: &SharedLog, why: &io::Error) -> io::Result<()> {
     let last = log.borrow().segments.active.as_ref().map(|active| (active.file().clone(), active.prepare_last_block()));
     let Some((file, last_block)) = last else { return Ok(()) };
-    // The failed write may have left it unreadable, and the journal has what was in it no more.
+    // The failed write may have made the last block unreadable, and the journal no longer has that block's data.
     if let Some(write) = last_block
         && let Err(error) = write.run().await
     {
-        tracing::warn!(partition = %log.borrow().id, "the last block of a segment cannot be written again: {error}");
+        tracing::warn!(partition = %log.borrow().id, "cannot rewrite the segment's last block after a write error; the records in that block may be \
+             unreadable: {error}");
     }
-    // What was written to it is needed no longer in the journal when the next checkpoint says so.
+    // Flush now, because the next checkpoint releases the journal's copy of this data.
     file.sync().await?;
     let empty = {
         let log = log.borrow();
         log.segments.last().filter(|segment| segment.size == 0).map(|segment| segment.log_path(&log.dir))
     };
     if let Some(path) = empty {
-        // The new one has its name, and must not have its blocks.
+        // The next segment will have the same file name and must not reuse the bad blocks.
         let aside = directory::set_aside_name(&path);
         if let Err(error) = io.rename(&path, &aside).await {
-            tracing::warn!(path = %path.display(), "a file that takes no writes could not be set aside: {error}");
+            tracing::warn!(path = %path.display(), "cannot rename an unwritable segment file to .deleted: {error}");
         }
     }
     log.borrow_mut().leave_segment(why);
@@ -126,17 +131,18 @@ fn count(io: &Io, bytes: &[Bytes]) {
     stats.drained_bytes.add(bytes.iter().map(Bytes::len).sum::<usize>() as u64);
 }
 
-/// Gives the log a place, and opens its unsealed segment if that was closed for another or left by an earlier start.
+/// Acquires an open-file slot for the log. Reopens its unsealed segment if that was closed to free a slot or has not
+/// been opened since startup.
 pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
     if log.borrow().deleted {
         return Ok(());
     }
     places.take(io, log).await?;
     directory::check(io, log).await?;
-    // A file that somebody has removed takes writes as before, and is gone with this process.
+    // Writes to an unlinked file still succeed, but the data would vanish when the process exits.
     let is_removed = log.borrow().segments.active.as_ref().is_some_and(|active| !active.file().has_name());
     if is_removed {
-        log.borrow_mut().leave_segment(&io::Error::new(io::ErrorKind::NotFound, "its file was removed"));
+        log.borrow_mut().leave_segment(&io::Error::new(io::ErrorKind::NotFound, "the segment file was deleted while open"));
     }
     let (dir, segments) = {
         let log = log.borrow();
@@ -167,7 +173,8 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
     Ok(())
 }
 
-/// The next bytes of `chunks` for one segment: up to a write's size, or to where the segment is full.
+/// Selects the batches from `chunks` for the next segment write, up to the maximum write size or until the segment must
+/// roll. Returns `None` if there is nothing to write.
 pub(super) fn next_piece<'a>(
     log: &Log,
     chunks: impl Iterator<Item = &'a Chunk>,
@@ -194,8 +201,8 @@ pub(super) fn next_piece<'a>(
             }
             let full = match segment.filter(|_| piece.rolls.is_none()) {
                 None => piece.rolls.is_none(),
-                // Records that were given up before they had a segment are in none: what was known of producers then is noted
-                // where the next one begins.
+                // Records deleted before they were drained leave an offset gap. Roll, so that the producer state is
+                // snapshotted at the start of the next segment.
                 Some(segment) if taken == 0 && batch.base_offset() != segment.end_offset => true,
                 Some(segment) => {
                     let is_old = size > 0 && is_old(log, &segment, time_of(&batch, chunk.received_s));
@@ -216,7 +223,8 @@ pub(super) fn next_piece<'a>(
             let (bytes, offsets) = part.get_or_insert((start..start, batch.base_offset()..batch.base_offset()));
             (bytes.end, offsets.end) = (position, piece.end_offset);
             if piece.rolls.is_some() {
-                // A new segment's first timestamp is known only now: the rest is judged against it.
+                // Stop here: the remaining batches must be checked against the new segment's first timestamp, which
+                // this batch sets.
                 ends = true;
                 break;
             }
@@ -234,27 +242,29 @@ pub(super) fn next_piece<'a>(
     (taken > 0).then_some(piece)
 }
 
-/// Kafka's rule for time (LogSegment.shouldRoll): `now_ms` is by the records' own clock.
+/// Returns true if the segment must roll because of `segment.ms`, as in Kafka's `LogSegment.shouldRoll`. `now_ms` is a
+/// record timestamp.
 fn is_old(log: &Log, segment: &Segment, now_ms: i64) -> bool {
     let known = segment.first_timestamp >= 0 && now_ms >= 0;
     known
         && now_ms.saturating_sub(segment.first_timestamp) > log.config.segment_ms - jitter_ms(log, segment.base_offset)
 }
 
-/// Its rule for the index.
+/// Returns true if another index entry would exceed `segment.index.bytes`.
 fn has_full_index(log: &Log, segment: &Segment) -> bool {
     segment.size > 0 && (segment.runs as usize + 1) * ENTRY_BYTES > log.config.segment_index_bytes
 }
 
-/// Its other rules: bytes, offsets beyond 32 bits. `size` is the segment's with what this piece has taken.
+/// Returns true if `batch` would exceed `segment.bytes` or overflow a 32-bit relative offset. `size` includes the
+/// batches already selected for this write.
 fn is_full(log: &Log, segment: &Segment, size: u64, batch: &BatchView<'_>) -> bool {
     let too_large = size > 0 && size + batch.total_size() as u64 > log.config.segment_bytes;
     let too_far = batch.last_offset() - segment.base_offset > i64::from(i32::MAX);
     too_large || too_far
 }
 
-/// What is taken off a segment's greatest age, so that not all partitions of a topic begin new ones at once: the same
-/// whenever it is asked.
+/// Returns the jitter subtracted from `segment.ms`, so that a topic's partitions do not all roll at once. It is
+/// deterministic for a given partition and segment.
 fn jitter_ms(log: &Log, base_offset: i64) -> i64 {
     let most = log.config.segment_jitter_ms.min(log.config.segment_ms);
     let place = crc32c::crc32c_append(log.id.partition as u32, &log.id.topic_id.0);
@@ -262,7 +272,7 @@ fn jitter_ms(log: &Log, base_offset: i64) -> i64 {
     ((u128::from(share) * most as u128) >> 32) as i64
 }
 
-/// Seals the active segment, if there is one, and begins the next.
+/// Seals the active segment, if any, and creates a new one at `base_offset`.
 pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Result<()> {
     let (seal, mut dir, id, has_dir) = {
         let mut log = log.borrow_mut();
@@ -284,7 +294,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
         log.borrow_mut().claim = Claim::Own;
     }
     let mut active = match ActiveSegment::create(io, &dir, Segment::new(base_offset)).await {
-        // The directory is gone with all that it held. What the journal has goes into a new one.
+        // The partition directory has been removed. Recreate it for the records that are still in the journal.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             directory::make_at(io, &dir, id).await?;
             ActiveSegment::create(io, &dir, Segment::new(base_offset)).await?
@@ -300,7 +310,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
     Ok(())
 }
 
-/// Makes the names of new files durable, before anything relies on what is in them.
+/// Syncs the partition directory if it has new files. Required before anything relies on their contents.
 pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     let directory = log.borrow().directory_dirty.then(|| log.borrow().dir.clone());
     if let Some(directory) = directory {
@@ -310,15 +320,16 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes what is drained durable (the active segment, its runs, the directory if it has new files), and
-/// gives what a checkpoint may say of the log from now on, which must get into it; of producers all if it is to be
-/// `whole`, otherwise what has changed since the last time. `None` if a drain is under way. The caller tells the log
-/// when the checkpoint is durable ([`Log::on_checkpoint`]).
+/// Flushes the drained data (active segment, its indexes, and the directory if it has new files) and returns the log's
+/// state, which the caller must write to the next checkpoint. Returns `None` if a drain is in progress.
+///
+/// The state includes all producers if `all_producers` is set, otherwise only those changed since the last call. Call
+/// [`Log::on_checkpoint`] once the checkpoint is durable.
 pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<Option<LogRecord>> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(None) };
     let (record, has_news) = {
         let mut log = log.borrow_mut();
-        // In a deleted topic's place there may be another one's directory.
+        // A deleted topic's directory name may already belong to another topic.
         let has_news = has_unflushed(&log) && !log.deleted;
         (say(&mut log, whole), has_news)
     };
@@ -329,29 +340,30 @@ pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<O
     Ok(Some(record))
 }
 
-/// As [`flush`], of a log without an open file or a new name: there is nothing to flush, nor to wait for. `None` of any
-/// other.
+/// Synchronous variant of [`flush`] for a log with no open segment, no new files and no running drain, which needs no
+/// I/O. Returns `None` for any other log.
 pub(crate) fn flushed(log: &SharedLog, whole: bool) -> Option<LogRecord> {
     let mut log = log.borrow_mut();
     let may_have_news = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
     (!may_have_news).then(|| say(&mut log, whole))
 }
 
-/// What a checkpoint says of the log. What is said of it from now on, while that is under way, is for the next one.
+/// Captures the log's state for a checkpoint and clears its dirty flag. Later changes go into the following checkpoint.
 fn say(log: &mut Log, whole: bool) -> LogRecord {
     log.dirty = false;
     log.flushed_extent_bytes = log.extent_bytes;
     log.record(whole)
 }
 
-/// Closes the active segment and gives up the log's place; no drain of the log is under way. The caller tells who waits
-/// for that when this is over. A checkpoint still has to say what has become durable by it.
+/// Flushes and closes the active segment, and releases the log's open-file slot. No drain may be in progress.
+///
+/// The caller must wake the waiters afterwards. The flushed data still has to be recorded by a checkpoint.
 pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
-    let _guard = Log::try_begin(log, Activity::Close).expect("what is closed is not being written");
+    let _guard = Log::try_begin(log, Activity::Close).expect("a segment must not be closed during a drain");
     close_active(io, log).await
 }
 
-/// Gives back the room that the active segment has for more batches, if nobody writes to it.
+/// Releases the active segment's preallocated disk space, unless a drain is in progress.
 pub(crate) async fn trim(log: &SharedLog, places: &Places) -> io::Result<()> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
     let result = trim_active(log).await;
@@ -367,7 +379,7 @@ async fn trim_active(log: &SharedLog) -> io::Result<()> {
     }
 }
 
-/// Closes the active segment, within a drain that the caller has begun.
+/// Trims, flushes and closes the active segment. The caller must hold the log's drain lock.
 pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result<()> {
     if !log.borrow().deleted {
         trim_active(log).await?;
@@ -387,13 +399,13 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
     Ok(())
 }
 
-/// Whether anything may have to be flushed: a log that has only forgotten producers has nothing.
+/// Returns true if the log's files may need a flush. Producer expiry by itself does not require one.
 fn has_unflushed(log: &Log) -> bool {
     let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::makes_transaction_index);
     log.dirty || log.directory_dirty || makes_file || log.extent_bytes > 0
 }
 
-/// Flushes the active segment, its runs, and the directory if it has new files.
+/// Flushes the active segment, its indexes, and the directory if it has new files.
 async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
     let (sync, directory) = {
         let mut log = log.borrow_mut();
@@ -408,9 +420,9 @@ async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
     let mut log = log.borrow_mut();
     log.directory_dirty &= directory.is_none();
     match (indexes, log.segments.active.as_mut(), &sync) {
-        // Its batches are on stable storage, and the index is made again from them.
+        // The batches are durable, and the index will be rebuilt from them.
         (Indexes::Lost(error), ..) => log.leave_segment(&error),
-        // The next checkpoint is to look at the log again.
+        // The next checkpoint retries the index write.
         (Indexes::Later, ..) => log.dirty = true,
         (Indexes::Written, Some(active), Some(sync)) => active.synced(sync),
         _ => {}
@@ -432,11 +444,11 @@ async fn flush_files(io: &Io, sync: Option<&SegmentSync>, directory: Option<&Pat
     }
 }
 
-/// Makes a directory's names durable. One that is gone has none.
+/// Syncs a partition directory. A missing directory is logged but is not an error.
 async fn sync_names(io: &Io, dir: &Path) -> io::Result<()> {
     match io.sync_dir(dir).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            tracing::error!(dir = %dir.display(), "a partition's directory is gone, and its segments with it");
+            tracing::error!(dir = %dir.display(), "the partition directory no longer exists; its segments are lost");
             Ok(())
         }
         result => result,

@@ -1,11 +1,16 @@
-//! One partition's log: offsets, producers, epochs, segments and tail.
+//! The in-memory state of one partition's log: offsets, producers, leader epochs, segments and tail.
 //!
-//! Three ends, each at or below the one before it: the *log end* (next offset to give out), the *durable
-//! end* (on stable storage in the journal or a segment), the *drained end* (in a
-//! segment; what the journal is no longer needed for once a checkpoint says so). The *committed end* is what anyone may see: the
-//! durable end, or less if it is told that other replicas lack something. The *last stable offset* is
-//! the committed end, or the first offset of a transaction that has no committed marker. It decides nothing about
-//! leaders and does no I/O by itself: [`super::drain`] moves its bytes, [`super::reader`] reads them.
+//! A log tracks these offsets, with the invariant `drained end <= durable end <= log end`:
+//!
+//! - *Log end*: the next offset to assign.
+//! - *Durable end*: everything below is on stable storage, in the journal or a segment.
+//! - *Drained end*: everything below is in a segment, and no longer needs the journal once a checkpoint records that.
+//! - *Committed end*: the limit of what consumers may read. It is the durable end, capped by the high watermark.
+//! - *Last stable offset*: the committed end, capped by the first offset of any transaction whose marker is not
+//!   committed.
+//!
+//! This module makes no leadership decisions and does no I/O: [`super::drain`] writes the segments and
+//! [`super::reader`] reads them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -37,75 +42,79 @@ use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
 use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
 
-/// A log that its core's tasks share. No borrow is held over an await.
+/// A log shared by the tasks of one core. A borrow must never be held across an await.
 pub(crate) type SharedLog = Rc<RefCell<Log>>;
 
 /// A partition's log on the core that owns it.
 pub struct Log {
-    /// Which partition.
+    /// The partition that this log stores.
     pub id: PartitionId,
-    /// Whoever reads in it has a clone: one that the log has left goes when nobody has any more.
+    /// The partition directory. Readers hold a clone, so after a move the old directory is removed only when the last
+    /// clone is dropped.
     pub(super) dir: Rc<Path>,
     pub(super) config: LogConfig,
     ownership: u64,
     log_start_offset: i64,
-    /// The latest start that the journal has been given.
+    /// The highest log start offset appended to the journal, which may not be durable yet.
     start_to_be: i64,
     log_end_offset: i64,
     durable_end_offset: i64,
-    /// All below is committed, if it is durable here; beyond all offsets without other replicas.
+    /// Offsets below this are committed once they are durable locally. `i64::MAX` for an unreplicated log.
     high_watermark: i64,
-    /// What a checkpoint is to say of that. Until the log is told anything it is what the last one has said.
+    /// The high watermark to store in the next checkpoint. Until replication sets it, this is the value from the last
+    /// checkpoint.
     committed: Committed,
-    /// Markers below were not noted in `ending`: until they are committed nobody knows what is stable.
+    /// Transaction markers below this offset are not tracked in `ending`. The last stable offset is unknown until the
+    /// committed end reaches it.
     unnoted_end: i64,
-    /// What is not durable yet, once more, while other replicas are to be sent it.
+    /// Copies of the batches that are not durable yet, for sending to followers. `None` if no copies are kept.
     pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
     pub(super) tail: Tail,
-    /// Bytes of the tail's chunks above the drained end.
+    /// The size of the tail's chunks above the drained end.
     undrained: Undrained,
     received_bytes: u64,
-    /// How often what is above the drained end was put into the journal once more.
+    /// The number of chunks copied forward in the journal since the log last received or drained data.
     copies: u32,
     pub(super) segments: Segments,
     producers: ProducerStates,
-    /// Transactions whose marker is in the journal and not yet durable, in the order of the markers.
+    /// Transactions whose marker has been appended but is not committed yet, in marker order.
     ending: VecDeque<Ended>,
-    /// Aborted transactions whose marker lies above the drained end, in the order of the markers.
+    /// Aborted transactions whose marker has not been drained yet, in marker order.
     pub(super) aborted: VecDeque<AbortedTransaction>,
     epochs: LeaderEpochs,
     damaged: Vec<(i64, i64)>,
     suspended: bool,
-    /// See [`Log::is_broken`].
+    /// True if the segments cannot be written. See [`Log::is_broken`].
     broken: bool,
-    /// Whether the checkpoint lacks something of this log.
+    /// True if the log has changed since its state was last captured for a checkpoint.
     pub(super) dirty: bool,
     /// The background activities that are running on this log.
     pub(super) activities: Activities,
-    /// How far it is compacted.
+    /// How far the log has been compacted.
     pub(super) bounds: Bounds,
-    /// How often its end was cut off, and how often durably.
+    /// The number of truncations started, and the number that are durable.
     cuts: (u32, u32),
-    /// How many runs were written anew since the start.
+    /// The number of checksum ranges repaired since startup.
     repairs: u32,
-    /// Whether files were made or renamed since the directory was last synced.
+    /// True if files were created or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
-    /// What is known of its directory.
+    /// Whether the log has verified that it owns `dir`.
     pub(super) claim: Claim,
-    /// Whether housekeeping looks at it in each round, and when it writes a checkpoint.
+    /// Membership in housekeeping's two sets of dirty logs: those visited every round, and those visited for a
+    /// checkpoint.
     watched: [bool; 2],
-    /// What of it counts for the core, in bytes.
+    /// This log's current contribution to the core's disk usage total, in bytes.
     counted_bytes: u64,
-    /// Bytes of segments that it has forgotten, and whose files may still be there.
+    /// Size of the segments dropped from the log whose files may not have been removed yet, in bytes.
     unremoved_bytes: u64,
-    /// Whether the topic has been deleted: nothing is written for it any more.
+    /// True once the topic has been deleted. Nothing more is written for the log.
     pub(super) deleted: bool,
-    /// What goes past the journal.
+    /// The batches that are bypassing the journal.
     pub(super) direct: Direct,
-    /// Bytes that have gone past the journal since the last checkpoint: the next start would read them.
+    /// Bytes that bypassed the journal since the last checkpoint. Recovery would have to read them back.
     pub(super) extent_bytes: u64,
-    /// Those of them of which a checkpoint that is being written says that they are in a segment.
+    /// The part of `extent_bytes` covered by the checkpoint being written.
     pub(super) flushed_extent_bytes: u64,
 }
 
@@ -118,33 +127,33 @@ pub(crate) enum DirtyList {
     Checkpoint,
 }
 
-/// So many are counted for a reader whom a transaction keeps from them.
+/// Maximum number of tail chunks that `received_before` sums, for a consumer held back by an open transaction.
 const CHUNKS_COUNTED: usize = 1000;
 
-/// Where a batch was put.
+/// The offsets assigned to an appended batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Appended {
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: i64,
-    /// One past the offset of its last record: durable when the log's durable end has reached it.
+    /// One past the offset of the batch's last record. The batch is durable once the log's durable end reaches this.
     pub end_offset: i64,
 }
 
-/// What a log has in segments below an offset.
+/// The segment and producer state that remains when a log's segments are truncated to an offset.
 pub(in crate::log) struct Below {
-    /// The offset.
+    /// The new end offset of the segments.
     pub at: i64,
-    /// The first segment that is not as it was: it goes, and all after it.
+    /// The first affected segment. It and all later segments are removed from the list.
     pub first_gone: SegmentName,
-    /// What stays of it.
+    /// The shortened replacement for `first_removed`; `None` if none of its records remain.
     pub last: Option<Segment>,
-    /// The producers that were known there.
+    /// The producer state as of offset `at`.
     pub producers: ProducerChanges,
 }
 
 impl Log {
-    /// The log as a checkpoint's record has it; its directory is `dir`. Entries of the journal follow by
-    /// [`Log::replay`].
+    /// Restores a log from its checkpointed state, with its files in `dir`. Recovered journal entries are then applied
+    /// with [`Log::replay`].
     pub(crate) fn restore(record: LogRecord, dir: PathBuf, config: LogConfig) -> Log {
         let end = record.drained_end_offset.max(record.damaged.last().map_or(0, |range| range.1));
         let claim = if record.segments.is_empty() { Claim::None } else { Claim::Unchecked };
@@ -195,52 +204,53 @@ impl Log {
         }
     }
 
-    /// What holds whenever an end has moved.
+    /// Asserts that `drained end <= durable end <= log end`.
     fn check_ends(&self) {
         let (drained, durable, end) = (self.drained_end_offset, self.durable_end_offset, self.log_end_offset);
         assert!(
             drained <= durable && durable <= end,
-            "{}: in segments {drained}, durable {durable}, end {end}",
+            "{}: expected drained end {drained} <= durable end {durable} <= log end {end}",
             self.id
         );
     }
 
-    /// The first offset.
+    /// Returns the log's first readable offset.
     pub(crate) fn log_start_offset(&self) -> i64 {
         self.log_start_offset
     }
 
-    /// The first offset, or what it will be when the journal has said so durably.
+    /// Returns the log start offset, including an advance whose journal entry is not durable yet.
     pub(crate) fn start_to_be(&self) -> i64 {
         self.start_to_be.max(self.log_start_offset)
     }
 
-    /// The next offset to give out.
+    /// Returns the offset that the next appended record will get.
     pub(crate) fn log_end_offset(&self) -> i64 {
         self.log_end_offset
     }
 
-    /// One past the last offset on stable storage.
+    /// Returns one past the last offset on stable storage.
     pub(crate) fn durable_end_offset(&self) -> i64 {
         self.durable_end_offset
     }
 
-    /// One past the last offset that is on stable storage of all replicas that count.
+    /// Returns one past the last committed offset: the high watermark, capped at the local durable end.
     pub(crate) fn committed_end(&self) -> i64 {
         self.durable_end_offset.min(self.high_watermark.max(self.log_start_offset))
     }
 
-    /// What the replicas have agreed on.
+    /// Updates the high watermark from replication.
     pub(crate) fn set_committed(&mut self, committed: Committed) {
         self.committed = committed;
         if std::mem::replace(&mut self.high_watermark, committed.high_watermark) == i64::MAX {
-            // The start has taken all that it found for committed.
+            // Until now the log treated all recovered records as committed, so their markers were not tracked.
             self.unnoted_end = self.log_end_offset;
         }
         self.forget_ended();
     }
 
-    /// What they had agreed on before the start. A log that has lost something is going to be cut, wherever that was.
+    /// Returns the stored high watermark from which a replica resumes after a restart. Returns `NONE` for a log that
+    /// has lost data, because it will be truncated regardless of the watermark.
     pub(crate) fn committed_before(&self) -> Committed {
         if self.suspended || !self.damaged.is_empty() { Committed::NOTHING } else { self.committed }
     }
@@ -251,8 +261,8 @@ impl Log {
         }
     }
 
-    /// One past the last offset that no open transaction holds back, of those that are committed. A transaction
-    /// is open until its marker is committed.
+    /// Returns the last stable offset: the committed end, capped by the first offset of any open transaction. A
+    /// transaction is open until its marker is committed.
     pub(crate) fn last_stable_offset(&self) -> i64 {
         let committed_end = self.committed_end();
         let Bounds { mut holes, mut decided, .. } = self.bounds;
@@ -266,7 +276,8 @@ impl Log {
             return self.log_start_offset;
         }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
-        // K9: a replica may have missed a commit marker that compaction has removed on the leader.
+        // Compaction K9: a transaction that began below `decided` is not open. This replica may have missed a commit
+        // marker that the leader compacted away.
         let open = self.producers.first_open_offset_beyond(decided).into_iter().chain(ending).min();
         if planted!(StableOffsetAheadOfOpenTransaction) {
             return committed_end;
@@ -277,12 +288,12 @@ impl Log {
         }
     }
 
-    /// The producers as of the log end.
+    /// Returns the producer state as of the log end offset.
     pub(crate) fn producers(&mut self) -> &mut ProducerStates {
         &mut self.producers
     }
 
-    /// Remembers what a batch says of its producer.
+    /// Updates producer and transaction state for a batch appended at `base_offset`.
     fn note_producer(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         if let Some(ended) = self.producers.note(batch, base_offset) {
             self.ending.push_back(ended);
@@ -290,8 +301,8 @@ impl Log {
         }
     }
 
-    /// The batches before `end_offset` are lost. A transaction that was open before them may have ended there, and the next
-    /// marker of its producer would be taken for its own.
+    /// Records that batches ending at `end_offset` were lost, which makes the outcome of open transactions unknown.
+    /// Their markers may be among the lost batches, and a producer's next marker must not be mistaken for them.
     fn note_lost(&mut self, end_offset: i64) {
         if planted!(LostMarkerForgotten) {
             return;
@@ -300,27 +311,27 @@ impl Log {
         self.aborted.extend(open.map(|first_offset| AbortedTransaction::unknown(first_offset, end_offset)));
     }
 
-    /// From now on its producers are remembered in `memory`, as long as there is room.
+    /// Charges this log's producer state to `memory`, which evicts producers when it is full.
     pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory) {
         self.producers.count_in(memory);
     }
 
-    /// Where producers are remembered.
+    /// Returns the per-core memory that this log's producer state is charged to.
     pub(crate) fn producer_memory(&self) -> ProducerMemory {
         self.producers.memory().clone()
     }
 
-    /// The leader epochs.
+    /// Returns the leader epoch cache for modification.
     pub(crate) fn epochs(&mut self) -> &mut LeaderEpochs {
         &mut self.epochs
     }
 
-    /// The same, to look at.
+    /// Returns the leader epoch cache.
     pub(crate) fn leader_epochs(&self) -> &LeaderEpochs {
         &self.epochs
     }
 
-    /// Its segments, oldest first.
+    /// Returns the log's segments, oldest first.
     pub(crate) fn segments(&self) -> &[Segment] {
         &self.segments
     }
@@ -335,54 +346,56 @@ impl Log {
         self.segments.active.as_deref_mut().filter(|active| active.segment.name() == name)
     }
 
-    /// One past the last tombstone or abort marker that compaction has removed: what tells of aborted records before it may be
-    /// gone, and they with it.
+    /// Returns one past the last tombstone or abort marker that compaction removed. Below it, aborted records and their
+    /// transaction index entries may have been removed.
     pub(crate) fn gone_to(&self) -> i64 {
         self.bounds.gone
     }
 
-    /// Whether no start would look for files of segments that it does not have.
+    /// Returns true if the durable checkpoint lists no segment that the log has since dropped, or if the log is
+    /// deleted.
     pub(crate) fn is_as_checkpointed(&self) -> bool {
         self.segments.are_as_checkpointed() || self.deleted
     }
 
-    /// Whether the segment is still one of its own.
+    /// Returns true if segment `name` is still part of the log.
     pub(in crate::log) fn has_segment(&self, name: SegmentName) -> bool {
         self.segments.has(name)
     }
 
-    /// Whether it is a loss that the segment's files are gone.
+    /// Returns true if the files of segment `name` must exist, so that their absence means data loss.
     pub(in crate::log) fn misses(&self, name: SegmentName) -> bool {
         self.has_segment(name) && !self.deleted
     }
 
-    /// Its directory.
+    /// Returns the partition directory.
     pub(crate) fn dir(&self) -> &Rc<Path> {
         &self.dir
     }
 
     /// Whether the log's directory may exist. The directory is created with the first segment.
     pub(in crate::log) fn may_have_dir(&self) -> bool {
-        // One that had a segment once, and has none now, may have a directory.
+        // A log that has no segments now but had some earlier may still have a directory.
         self.claim != Claim::None || self.drained_end_offset > 0
     }
 
-    /// All of its files are in that directory, and have their names there durably.
+    /// Switches the log to `dir`, which must already hold all its files durably.
     pub(in crate::log) fn moved_to(&mut self, dir: Rc<Path>) {
         assert!(
             self.is_running(Activity::Move) && !self.has_open_segment(),
-            "{}: a log is moved when it is still",
+            "{}: a log must be locked and have no open segment when its directory changes",
             self.id
         );
         (self.dir, self.claim, self.directory_dirty) = (dir, Claim::Own, false);
     }
 
-    /// Whether its batches cannot be put into a segment: the journal keeps what there is, and no more is taken.
+    /// Returns true if the log's segments cannot be written. Undrained batches stay in the journal, and new appends are
+    /// rejected.
     pub(crate) fn is_broken(&self) -> bool {
         self.broken
     }
 
-    /// Whether a drain has failed by the fault of the log's own files; gives whether that is news.
+    /// Records whether the last drain failed because of the log's own files. Returns true if the value changed.
     pub(crate) fn set_broken(&mut self, broken: bool) -> bool {
         self.undrained.set_broken(broken);
         if planted!(UnwritablePartitionHoldsMemory) {
@@ -391,12 +404,13 @@ impl Log {
         std::mem::replace(&mut self.broken, broken) != broken
     }
 
-    /// Whether no produce is taken until an operator accepts a loss.
+    /// Returns true if produce requests are rejected until an operator accepts possible data loss.
     pub(crate) fn is_suspended(&self) -> bool {
         self.suspended
     }
 
-    /// How often it was cut, and how often repaired: what was copied of its segments before may differ from them.
+    /// Returns the truncation count and the repair count. If either has changed, an earlier copy of the segments may be
+    /// stale.
     pub(in crate::log) fn rewrites(&self) -> (u32, u32) {
         (self.cut_number(), self.repairs)
     }
@@ -406,12 +420,12 @@ impl Log {
         self.repairs += 1;
     }
 
-    /// The damaged range that holds `offset`, if one does.
+    /// Returns the corrupt offset range `(start, end)` that contains `offset`, if any.
     pub(crate) fn damage_at(&self, offset: i64) -> Option<(i64, i64)> {
         self.damaged.iter().copied().find(|(from, to)| (*from..*to).contains(&offset))
     }
 
-    /// Where the first damaged range after `offset` begins; beyond all offsets if there is none.
+    /// Returns the start of the first corrupt range after `offset`, or `i64::MAX` if there is none.
     pub(crate) fn damage_above(&self, offset: i64) -> i64 {
         self.damaged.iter().map(|range| range.0).filter(|from| *from > offset).min().unwrap_or(i64::MAX)
     }
@@ -421,46 +435,46 @@ impl Log {
         &self.config
     }
 
-    /// New values of the topic's configs.
+    /// Applies updated topic settings.
     pub(crate) fn configure(&mut self, config: LogConfig) {
         self.config = config;
     }
 
-    /// One past the last offset that is in a segment.
+    /// Returns one past the last offset that is in a segment.
     pub(crate) fn drained_end_offset(&self) -> i64 {
         self.drained_end_offset
     }
 
-    /// Whether the checkpoint lacks something of the log that no start could do without.
+    /// Returns true if the log has changes that recovery needs and that no checkpoint has captured yet.
     pub(crate) fn is_changed(&self) -> bool {
         self.dirty
     }
 
-    /// Whether the checkpoint lacks something of the log. That a producer has been forgotten is written down with the next
-    /// change: the next start would only have to forget it again.
+    /// Returns true if the log has any change not captured by a checkpoint, including expired producers. Expiry can
+    /// wait for the next checkpoint, because after a restart those producers would just expire again.
     pub(crate) fn is_dirty(&self) -> bool {
         self.dirty || self.producers.has_forgotten()
     }
 
-    /// Whether a segment is open for more batches.
+    /// Returns true if the active segment's files are open for writing.
     pub(crate) fn has_open_segment(&self) -> bool {
         self.segments.active.is_some()
     }
 
-    /// Whether a drain or a flush is under way.
+    /// Returns true if a drain or flush is in progress.
     pub(crate) fn is_draining(&self) -> bool {
         !self.may_begin(Activity::Write)
     }
 
-    /// The topic is gone: nothing more is written for the log.
+    /// Marks the topic as deleted. Nothing more is written for the log.
     pub(crate) fn mark_deleted(&mut self) {
         self.deleted = true;
     }
 
-    /// Drops so many of a deleted log's chunks; whether there are more. With the last one all goes that the log has of its core,
-    /// however long somebody still has hold of it.
+    /// Frees up to `chunks` tail chunks of a deleted log, and returns true if more remain. After the last one, releases
+    /// the log's memory accounting and open files, even if the log is still referenced.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
-        assert!(self.deleted && !self.is_draining(), "{}: its records are wanted", self.id);
+        assert!(self.deleted && !self.is_draining(), "{}: chunks may be dropped only from a deleted log that is not draining", self.id);
         let has_more = self.tail.drop_first(chunks);
         if !has_more {
             self.undrained.sub(self.undrained.bytes());
@@ -470,7 +484,7 @@ impl Log {
         has_more
     }
 
-    /// Whether the topic is gone.
+    /// Returns true if the topic has been deleted.
     pub(crate) fn is_deleted(&self) -> bool {
         self.deleted
     }
@@ -480,27 +494,28 @@ impl Log {
         self.tail.from(self.drained_end_offset)
     }
 
-    /// Whether something is durable in the journal alone.
+    /// Returns true if some durable batches are only in the journal.
     pub(super) fn has_undrained(&self) -> bool {
         self.undrained_chunks().next().is_some()
     }
 
-    /// Whether producers are remembered only because the ends of their transactions are in no segment yet.
+    /// Returns true if some producers cannot be evicted only because their transaction markers have not been drained
+    /// yet.
     pub(crate) fn holds_producers(&self) -> bool {
         self.producers.holds_ended()
     }
 
-    /// Bytes that are durable in the journal alone.
+    /// Returns the size of the durable batches that are only in the journal, in bytes.
     pub(crate) fn undrained_bytes(&self) -> usize {
         self.undrained.bytes()
     }
 
-    /// Bytes of the log, in segments and in the journal alone.
+    /// Returns the log's size in bytes: its segments plus its undrained batches.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64
     }
 
-    /// Bytes that it has in segments, but for those that are given up; none once its topic is gone.
+    /// Returns the size of the segments that are not awaiting deletion, in bytes; 0 if the topic is deleted.
     pub(crate) fn stored_bytes(&self) -> u64 {
         let start = self.start_to_be();
         let stays = |segment: &&Segment| !self.deleted && segment.end_offset > start;
@@ -513,19 +528,19 @@ impl Log {
         total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
     }
 
-    /// Bytes of segments that are given up and that it has not forgotten yet.
+    /// Returns the size of the segments that await deletion but are still listed by the log, in bytes.
     pub(crate) fn given_up_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
-    /// What had become durable when the log ended at `offset`, in bytes of records since it was opened; `None` if that is not in
-    /// memory any more, or if very much has come since.
+    /// Returns how many record bytes below `offset` have become durable since the log was opened. Returns `None` if
+    /// `offset` is no longer in the tail or is more than `MAX_COUNTED_CHUNKS` chunks from its end.
     pub(crate) fn received_before(&self, offset: i64) -> Option<u64> {
         let above = self.tail.bytes_from(offset, CHUNKS_COUNTED)? as u64;
         Some(self.received_bytes.saturating_sub(above))
     }
 
-    /// The oldest journal file that the log still needs.
+    /// Returns the sequence number of the oldest journal file that holds undrained batches of this log.
     pub(crate) fn oldest_journal_file(&self) -> Option<u64> {
         let files = self.undrained_chunks().map(|chunk| chunk.file_sequence);
         if planted!(RecycledByEnd) {
@@ -534,37 +549,38 @@ impl Log {
         files.min()
     }
 
-    /// From now on appends go past the journal; true if the caller must see to [`super::direct::write_waiting`]. Not
-    /// before something of the log is durable: a directory of which neither journal nor checkpoint knows would look, to
-    /// the next start, as if they had been lost.
+    /// Makes future appends bypass the journal. Returns true if the caller must start [`super::direct::write_queued`].
+    ///
+    /// Has no effect until the log has a durable record. Otherwise a crash could leave a directory unknown to both
+    /// journal and checkpoint, and startup would conclude that they had been lost.
     pub(crate) fn open_direct(&mut self) -> bool {
         self.durable_end_offset > 0 && self.direct.open()
     }
 
-    /// Whether another append may wait for its segment; always, if none does.
+    /// Returns true if the journal bypass queue can accept another append. An empty queue always can.
     pub(crate) fn has_direct_room(&self) -> bool {
         self.direct.has_room()
     }
 
-    /// Bytes that have gone past the journal since the last checkpoint.
+    /// Returns the bytes that have bypassed the journal since the last checkpoint.
     pub(crate) fn extent_bytes(&self) -> u64 {
         self.extent_bytes
     }
 
-    /// The checkpoint that holds what the last flush gave is durable.
+    /// Called when the checkpoint with the state from the log's last flush has become durable.
     pub(crate) fn on_checkpoint(&mut self) {
         self.segments.on_checkpoint();
         let flushed = std::mem::take(&mut self.flushed_extent_bytes);
-        assert!(flushed <= self.extent_bytes, "what is flushed went past the journal");
+        assert!(flushed <= self.extent_bytes, "checkpointed extent bytes must not exceed the total extent bytes");
         self.extent_bytes -= flushed;
     }
 
-    /// Gives a checked batch the next offsets and puts it into the journal, which must have room, or to what waits to
-    /// go past it.
+    /// Assigns the next offsets to a validated batch and appends it to the journal, or to the bypass queue if that is
+    /// open. The journal must have capacity.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &BatchView<'_>, leader_epoch: i32) -> Appended {
         let base_offset = self.log_end_offset;
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
-        assert!(end_offset > base_offset, "a batch takes offsets");
+        assert!(end_offset > base_offset, "a batch must span at least one offset");
         self.epochs.assign(leader_epoch, base_offset);
         self.note_producer(batch, base_offset);
         let complete = |bytes: &mut [u8]| {
@@ -588,13 +604,13 @@ impl Log {
         Appended { base_offset, end_offset }
     }
 
-    /// Puts into the journal, which must have room, that the log begins at `log_start_offset` from now on. It
-    /// does when the entry is durable: a start that was seen never goes back.
+    /// Appends a journal entry that advances the log start offset. The journal must have capacity. The change takes
+    /// effect once the entry is durable, so a visible start offset never moves back after a crash.
     ///
     /// # Panics
-    /// If records that are not durable would be given up.
+    /// If `log_start_offset` is above the committed end.
     pub(crate) fn advance_start(&mut self, journal: &Journal, log_start_offset: i64) {
-        assert!(log_start_offset <= self.committed_end(), "only what is committed is given up");
+        assert!(log_start_offset <= self.committed_end(), "the log start offset must not pass the committed end");
         self.start_to_be = self.start_to_be.max(log_start_offset);
         journal.append(self.entry(EntryKind::LogStart, log_start_offset, log_start_offset, 0), &[], |_| {});
         if planted!(StartAheadOfJournal) {
@@ -602,18 +618,19 @@ impl Log {
         }
     }
 
-    /// The log begins there, if it has not begun later already.
+    /// Raises the in-memory log start offset to `log_start_offset`, unless it is already higher.
     pub(in crate::log) fn start_at(&mut self, log_start_offset: i64) {
         self.log_start_offset = self.log_start_offset.max(log_start_offset);
-        assert!(self.log_start_offset <= self.durable_end_offset, "a log begins within what is durable");
+        assert!(self.log_start_offset <= self.durable_end_offset, "the log start offset must not pass the durable end");
         self.epochs.begin_at(self.log_start_offset);
-        // What lies at the end says which offsets are taken.
+        // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
         self.damaged.retain(|range| range.1 > start || range.1 > drained);
         self.dirty = true;
     }
 
-    /// Forgets the segments all of whose offsets lie before the log's start; gives their bytes, `None` if there were none.
+    /// Drops the segments that lie entirely below the log start offset. Returns their total size in bytes, or `None` if
+    /// there were none.
     pub(crate) fn forget_old_segments(&mut self) -> Option<u64> {
         if !self.is_draining() {
             self.pass_to_start();
@@ -631,7 +648,7 @@ impl Log {
 
     /// Records that a prune has finished. `bytes` is the value of [`Log::unremoved_bytes`] when the prune began.
     pub(crate) fn on_pruned(&mut self, bytes: u64) {
-        // Somebody else may have tried at the same time.
+        // Saturating, because another task may have deleted the same files concurrently.
         self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
     }
 
@@ -647,20 +664,24 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Whether its topic's `cleanup.policy` has `compact`.
+    /// Returns true if the topic's `cleanup.policy` includes `compact`.
     pub(crate) fn is_compacted(&self) -> bool {
         self.config.compaction.is_some()
     }
 
-    /// Below this its segments may hold less than it had. A follower has its leader's K also for what is in no segment yet.
+    /// Returns the offset below which compaction may have removed records from the segments. Capped at the drained end,
+    /// because a follower adopts its leader's `decided` bound, which can cover records not yet in a segment.
     pub(super) fn compacted_end(&self) -> i64 {
         self.bounds.decided.min(self.drained_end_offset)
     }
 
-    /// A pass begins over all below `end` (rule K2). The log is not cut there any more: a key that the pass has noted would go with
-    /// the cut, and its earlier values with the pass.
+    /// Raises the compaction bounds for a pass over all offsets below `end` (compaction K2: bounds are raised before
+    /// records are removed).
+    ///
+    /// The log must not be truncated below `end` afterwards: truncation would remove a key's latest record while the
+    /// pass removes its earlier ones.
     pub(in crate::log) fn expect_holes(&mut self, end: i64) {
-        assert!(end <= self.last_stable_offset(), "{}: only what is decided is compacted", self.id);
+        assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
         let mut holes = self.committed_end();
         if planted!(HolesAtTheBound) {
             holes = end;
@@ -681,12 +702,13 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Whether these segments are still the log's.
+    /// Returns true if `segments` are still part of the log and the log is not deleted.
     pub(in crate::log) fn has_segments(&self, segments: &[Segment]) -> bool {
         !self.deleted && self.segments.place_of(segments).is_some()
     }
 
-    /// Compaction has written these anew, as that one, or as nothing; false if they are not the log's any more.
+    /// Replaces the segments `old` with their compacted form `new`, which is `None` if no records remain. Returns false
+    /// if `old` is no longer part of the log.
     pub(in crate::log) fn replace_segments(&mut self, old: &[Segment], new: Option<Segment>) -> bool {
         let Some(at) = self.segments.place_of(old).filter(|_| !self.deleted) else { return false };
         self.segments.replace(at, old, new);
@@ -694,13 +716,16 @@ impl Log {
         true
     }
 
-    /// How many segments lie before the log's start.
+    /// Returns the number of segments that lie entirely below the log start offset.
     fn old_segments(&self) -> usize {
         self.segments.old(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
-    /// A log that was given up to its end needs no segment for what is in none yet. No drain is under way, or the caller's own.
-    /// (Where something is left all of it is drained: as in Kafka a deleted record may still be the one with the greatest time.)
+    /// If all of the log's records are deleted, advances the drained end past the undrained ones without writing them.
+    /// No other task may be draining the log.
+    ///
+    /// If any record remains, everything is drained normally: as in Kafka, a deleted record can still determine the
+    /// largest timestamp.
     pub(super) fn pass_to_start(&mut self) {
         if self.log_start_offset < self.durable_end_offset {
             return;
@@ -727,7 +752,8 @@ impl Log {
         self.check_ends();
     }
 
-    /// Whether something of it is in no segment, or in one that is to go: otherwise it is as its checkpoint says, or will.
+    /// Returns true if the log has undrained data, uncheckpointed extents or segments to delete, is broken, or is being
+    /// compacted, truncated or written with journal bypass.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
         let is_changing = self.is_running(Activity::Compact) || self.is_being_cut() || self.direct.is_open();
@@ -759,7 +785,7 @@ impl Log {
         Entry { kind, id, ownership, base_offset, end_offset, received_s, cut, length: 0, crc: 0 }
     }
 
-    /// Puts the oldest chunks into the journal once more, so that older files are not kept for them.
+    /// Appends an undrained chunk to the journal again, so that the older journal file that holds it can be released.
     pub(crate) fn copy_forward(&mut self, journal: &Journal, chunk: &Chunk) {
         self.copies += 1;
         let entry = self.entry(EntryKind::Append, chunk.base_offset, chunk.end_offset, chunk.received_s);
@@ -769,37 +795,38 @@ impl Log {
         }
     }
 
-    /// How often what is in no segment yet was put into the journal once more, since the last news of the log.
+    /// Returns the number of chunks copied forward in the journal since the log last received or drained data.
     pub(crate) fn copies(&self) -> u32 {
         self.copies
     }
 
-    /// From now on what is in no segment yet is counted in `total` as well, as long as the log is in memory.
+    /// Includes this log's undrained bytes in the core's `total` until the log is dropped.
     pub(crate) fn count_undrained_in(&mut self, total: &UndrainedTotal) {
         self.undrained.count_in(total, self.broken);
     }
 
-    /// Chunks that only journal files before `file_sequence` hold.
+    /// Returns the undrained chunks that are stored only in journal files before `file_sequence`.
     pub(crate) fn chunks_before_file(&self, file_sequence: u64) -> Vec<Chunk> {
         let undrained = self.undrained_chunks();
         undrained.filter(|chunk| chunk.file_sequence < file_sequence).cloned().collect()
     }
 
-    /// An entry of this log has become durable in a journal file; gives the records that it stands for.
+    /// Applies an entry that has become durable in journal file `file_sequence`. Returns its record batches, or empty
+    /// bytes if the entry has none or is obsolete.
     pub(crate) fn on_durable(&mut self, entry: &Entry, bytes: Bytes, file_sequence: u64) -> Bytes {
         match entry.kind {
-            // The log was emptied since.
+            // The log has been reset since this entry was appended.
             EntryKind::LogStart if entry.ownership < self.ownership => return Bytes::new(),
             EntryKind::LogStart => {
                 self.start_at(entry.base_offset);
                 return Bytes::new();
             }
             EntryKind::Cut => {
-                assert!(entry.cut > self.cuts.1, "{}: a cut's number grows", self.id);
+                assert!(entry.cut > self.cuts.1, "{}: truncation counts must increase", self.id);
                 self.cuts.1 = entry.cut;
                 return Bytes::new();
             }
-            // A copy that was under way when the log was cut: what is left of it is known.
+            // A copy-forward that was in flight during a truncation. The log already has whatever part of it survived.
             EntryKind::Append | EntryKind::Extent if entry.cut < self.cuts.0 => return Bytes::new(),
             EntryKind::Append | EntryKind::Extent => {}
         }
@@ -817,7 +844,7 @@ impl Log {
         if entry.base_offset < self.durable_end_offset {
             self.tail.moved(chunk);
         } else {
-            assert_eq!(entry.base_offset, self.durable_end_offset, "{}: what is durable has no gap", self.id);
+            assert_eq!(entry.base_offset, self.durable_end_offset, "{}: durable entries must have contiguous offsets", self.id);
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
             self.copies = 0;
@@ -830,37 +857,38 @@ impl Log {
         bytes
     }
 
-    /// As if it had been appended, and were durable in the journal's first file.
+    /// Test helper: applies `entry` as if it had been appended and become durable in the first journal file.
     #[cfg(test)]
     pub(crate) fn append_durable(&mut self, entry: &Entry, bytes: Bytes) {
         self.log_end_offset = entry.end_offset;
         self.on_durable(entry, bytes, 1);
     }
 
-    /// Whether all that was appended is on stable storage, and nothing is on its way past the journal.
+    /// Returns true if the log is deleted, or if all appends are durable and no bypass writer is running.
     pub(in crate::log) fn is_settled(&self) -> bool {
         self.deleted || (self.durable_end_offset == self.log_end_offset && !self.direct.is_open())
     }
 
-    /// How often its end was cut off.
+    /// Returns the number of times the log has been truncated.
     pub(crate) fn cut_number(&self) -> u32 {
         self.cuts.0
     }
 
-    /// Whether it takes no batches because its end is being cut off.
+    /// Returns true while a truncation is in progress, during which appends are not accepted.
     pub(crate) fn is_being_cut(&self) -> bool {
         self.is_running(Activity::Truncate)
     }
 
-    /// Whether no cut is on its way to stable storage.
+    /// Returns true if no truncation entry is waiting to become durable.
     pub(in crate::log) fn is_cut_durable(&self) -> bool {
         self.deleted || self.cuts.0 == self.cuts.1
     }
 
-    /// Whether the log can end at `at`.
+    /// Fails with `InvalidInput` if `at` is below the log start offset or in the compacted part of the log.
     pub(in crate::log) fn check_cut(&self, at: i64) -> io::Result<()> {
         if at < self.start_to_be().max(self.bounds.holes) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the log cannot be cut there, only made anew"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot truncate below the log start offset or into the compacted part of the log; the log must \
+                 be reset instead"));
         }
         Ok(())
     }
@@ -881,12 +909,15 @@ impl Log {
         self.dirty = false;
     }
 
-    /// Cuts off what is at and above `at`, and puts that into the journal, which must have room; gives the log's end. Where a
-    /// part of what is drained goes, what is left of it is `below`, and what that leaves out of a run.
+    /// Truncates the in-memory log to offset `at` and appends the truncation to the journal, which must have capacity.
+    /// Returns the new log end offset.
+    ///
+    /// `below` is required if drained data is removed. It holds the segments' new end, which is a checksum range
+    /// boundary, and the batches between that boundary and `at`, which are appended to the journal again.
     pub(in crate::log) fn cut_off(&mut self, journal: &Journal, at: i64, below: Option<(Below, Option<Chunk>)>) -> i64 {
         assert!(
             self.is_being_cut() && self.is_settled() && self.is_draining(),
-            "{}: a log is cut when it is still",
+            "{}: a log must be locked and fully durable when it is truncated",
             self.id
         );
         self.cuts.0 += 1;
@@ -901,7 +932,7 @@ impl Log {
             Some((below, rest)) => {
                 let from = below.at;
                 let end = rest.as_ref().map_or(from, |rest| rest.end_offset);
-                assert!(from <= end && end <= at, "a cut takes what it is to");
+                assert!(from <= end && end <= at, "the re-appended batches must lie between the segments' new end and the truncation offset");
                 journal.append(self.entry(EntryKind::Cut, from, end, 0), &[], |_| {});
                 self.end_at(below);
                 if let Some(rest) = rest {
@@ -920,7 +951,7 @@ impl Log {
         self.log_end_offset
     }
 
-    /// The segments end there from now on, and the log with them.
+    /// Truncates the segment list and all in-memory state to the point that `below` describes.
     pub(in crate::log) fn end_at(&mut self, below: Below) {
         let Below { at, first_gone, last, producers } = below;
         self.segments.end_before(first_gone, last);
@@ -930,7 +961,8 @@ impl Log {
         self.end_at_offset(at);
     }
 
-    /// What is known of the log above its drained end is what the tail has up to `end`.
+    /// Sets the log end to `end` and rebuilds the epoch, producer and transaction state above the drained end from the
+    /// tail.
     fn end_at_offset(&mut self, end: i64) {
         (self.log_end_offset, self.durable_end_offset) = (end, end);
         self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
@@ -961,15 +993,16 @@ impl Log {
         self.check_ends();
     }
 
-    /// It holds nothing any more, and goes on at `start`. What the journal has of it is of an earlier ownership, once a checkpoint says so.
+    /// Empties the log and restarts it at offset `start`. Increments the owner epoch, which invalidates the log's
+    /// existing journal entries once a checkpoint records it.
     pub(in crate::log) fn begin_anew(&mut self, start: i64) {
         assert!(
             self.is_being_cut() && self.is_settled() && self.is_draining(),
-            "{}: a log is emptied when it is still",
+            "{}: a log must be locked and fully durable when it is reset",
             self.id
         );
         self.ownership += 1;
-        // By that number copies are told that were under way.
+        // The new truncation count marks copy-forwards that are still in flight as obsolete.
         self.cuts = (self.cuts.0 + 1, self.cuts.0 + 1);
         self.segments.give_up(self.segments.len());
         (self.log_start_offset, self.start_to_be, self.drained_end_offset) = (start, start, start);
@@ -979,11 +1012,11 @@ impl Log {
         self.end_at_offset(start);
     }
 
-    /// Takes over what recovery found above the drained end: it goes into this start's journal, under an
-    /// ownership of its own, and counts as durable when that has it.
+    /// Applies batches that recovery found above the drained end. They are appended to the new journal under the
+    /// current owner epoch, and count as durable once that write completes.
     pub(crate) fn adopt(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
-            let batch = batch.expect("recovery hands on whole batches");
+            let batch = batch.expect("recovery returns only complete batches");
             self.forget_empty_epochs(batch.base_offset());
             self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
             if planted!(ForgetProducerState) {
@@ -992,19 +1025,19 @@ impl Log {
             self.note_producer(&batch, batch.base_offset());
         }
         let entry = self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s);
-        assert_eq!(entry.base_offset, self.log_end_offset, "{}: what a start takes over has no gap", self.id);
+        assert_eq!(entry.base_offset, self.log_end_offset, "{}: recovered entries must have contiguous offsets", self.id);
         self.log_end_offset = entry.end_offset;
         journal.append(entry, bytes, |_| {});
     }
 
-    /// The ownership number of this start.
+    /// Sets the owner epoch for this run of the broker. It must exceed the previous epoch.
     pub(crate) fn set_ownership(&mut self, ownership: u64) {
-        assert!(ownership > self.ownership, "an ownership number grows");
+        assert!(ownership > self.ownership, "the owner epoch must increase");
         self.ownership = ownership;
         self.dirty = true;
     }
 
-    /// Marks offsets up to `end` as damaged: they lie at the log's end and belong to no record any more.
+    /// Marks the offsets from the log end up to `end` as lost to corruption, and advances the log end past them.
     pub(crate) fn mark_damaged(&mut self, end: i64) {
         if end > self.log_end_offset {
             self.damaged.push((self.log_end_offset, end));
@@ -1016,21 +1049,21 @@ impl Log {
         }
     }
 
-    /// The end could not be proved: no produce from now on.
+    /// Stops accepting produce requests, because recovery could not verify where the log ends.
     pub(crate) fn suspend(&mut self) {
         self.suspended = true;
         self.dirty = true;
     }
 
-    /// An operator has accepted the loss: produce goes on from the end that is known.
+    /// Resumes accepting produce requests at the known log end, after an operator has accepted the possible data loss.
     pub(crate) fn accept_loss(&mut self) {
         self.suspended = false;
         self.dirty = true;
     }
 
-    /// A write of these batches to the active segment is complete.
+    /// Advances the drained end after `chunks` have been written to the active segment.
     pub(super) fn on_drained(&mut self, chunks: &[Chunk], write: SegmentWrite) {
-        let end_offset = chunks.last().expect("a write has batches").end_offset;
+        let end_offset = chunks.last().expect("a segment write has at least one chunk").end_offset;
         for chunk in chunks {
             for batch in batches(&chunk.bytes) {
                 let batch = batch.expect("a journal entry holds whole batches");
@@ -1041,7 +1074,7 @@ impl Log {
         let aborted: Vec<AbortedTransaction> = self.aborted.drain(..count).collect();
         self.undrained.sub(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
         self.copies = 0;
-        let active = self.segments.active.as_mut().expect("a write has its segment");
+        let active = self.segments.active.as_mut().expect("the active segment is still open after a write");
         active.appended(chunks, write);
         if !aborted.is_empty() {
             active.add_aborted(&aborted);
@@ -1049,20 +1082,21 @@ impl Log {
         }
         let (segment, index_bytes) = (active.segment, active.index_bytes());
         self.segments.place.iter_mut().for_each(|place| place.hold(index_bytes));
-        assert!(end_offset > self.drained_end_offset, "a drain goes on where the last one ended");
+        assert!(end_offset > self.drained_end_offset, "a drain must advance the drained end");
         self.drained_end_offset = end_offset;
         self.check_ends();
         self.segments.set_last(segment);
         self.dirty = true;
     }
 
-    /// The last segment takes no more batches, for its file has failed.
+    /// Stops appending to the last segment because its file has failed.
     pub(super) fn leave_segment(&mut self, why: &io::Error) {
         self.segments.leave_last(self.id, why);
         self.dirty = true;
     }
 
-    /// What the checkpoint says of the log now: if not `whole`, of producers only what has changed since the last time.
+    /// Returns the log's state for a checkpoint. Unless `all_producers` is set, includes only the producers changed
+    /// since the last call.
     pub(super) fn record(&mut self, whole: bool) -> LogRecord {
         let mut record = LogRecord {
             id: self.id,
@@ -1071,7 +1105,7 @@ impl Log {
             drained_end_offset: self.drained_end_offset,
             segments: self.segments.record(),
             producers: self.producers.changes(whole),
-            // The one in force where the log begins is known, though all of its records may be gone.
+            // Keep the epoch that covers the log start offset, even if all its records are deleted.
             epochs: self.epochs.before(self.drained_end_offset.max(self.log_start_offset + 1)),
             damaged: self.damaged.clone(),
             suspended: self.suspended,
@@ -1094,22 +1128,23 @@ impl Log {
         record
     }
 
-    /// The bytes of the chunk that ends at `end_offset`, if it is in no segment yet and lies in that memory.
+    /// Returns the length of the chunk that ends at `end_offset`, if it is undrained and lies within the address range
+    /// `memory`.
     pub(super) fn pinned_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         self.tail.len_in(memory, end_offset).filter(|_| end_offset > self.drained_end_offset)
     }
 
-    /// Gives that chunk memory of its own; gives the address.
+    /// Copies the chunk that ends at `end_offset` into its own allocation and returns the new address.
     pub(super) fn copy_out(&mut self, end_offset: i64) -> usize {
         self.tail.copy_out(end_offset)
     }
 
-    /// More or less of it is on its way past the journal.
+    /// Updates the undrained total after the size of the bypass queue has changed.
     pub(super) fn count_direct(&mut self) {
         self.undrained.set_direct(self.direct.bytes());
     }
 
-    /// Lets go of cached chunks that end at or before `offset`, as far as they are drained.
+    /// Evicts the drained chunks that end at or before `offset` from the tail.
     pub(crate) fn evict_before(&mut self, offset: i64) {
         self.tail.evict_before(offset.min(self.drained_end_offset));
     }

@@ -1,9 +1,11 @@
-//! Places for the active segments that a core has open: as many as it has descriptors for, and memory for their indexes.
+//! Limits the active segments that a core keeps open, by file descriptors and by memory for their indexes.
 //!
-//! A log keeps its place from one drain to the next. When all are taken, the log that was written longest ago gives up
-//! its own, unless it is being drained or flushed: its segment is closed, and opened again by its next drain. Invariant:
-//! what is closed is flushed. A checkpoint flushes what it finds open, and the error of a flush is told to the
-//! descriptors that are open then.
+//! A log needs a *slot* to open its active segment, and keeps the slot between drains. When none is free, the least
+//! recently written log that is not being drained or flushed loses its slot. Its segment is closed, and its next drain
+//! reopens it.
+//!
+//! Invariant: a segment is flushed before it is closed. A checkpoint flushes only open segments, and the kernel reports
+//! write errors only to descriptors that are open at the time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,32 +19,32 @@ use crate::accounts::{Accounts, Class, Reservation};
 use crate::io::local::Bell;
 use crate::io::{Instant, Io};
 
-/// The places of one core. Clones share them.
+/// One core's LRU pool of slots for open active segments. Clones refer to the same pool.
 #[derive(Clone)]
 pub(crate) struct Places(Rc<Inner>);
 
 struct Inner {
     most: usize,
     accounts: Accounts,
-    /// What the indexes of the open segments take.
+    /// The memory reserved for the indexes of the open segments.
     held: RefCell<Reservation>,
-    /// Rings when a drain or a flush has ended.
+    /// Notified when a drain or flush ends.
     finished: Bell,
     next_turn: Cell<u64>,
-    /// In the order in which they were written last.
+    /// The occupied slots, least recently written first.
     taken: RefCell<BTreeMap<u64, Taken>>,
 }
 
-/// Who has a place, and when it was written last.
+/// The log that occupies a slot, and when it was last written.
 struct Taken {
     log: Weak<RefCell<Log>>,
     used: Instant,
 }
 
-/// A segment that was written so lately is opened again soon: only need closes it.
+/// A segment written more recently than this would soon be reopened, so it is closed only under higher memory pressure.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// A log's place, free again when it is dropped.
+/// A log's permit to keep its active segment open. Dropping it frees the slot.
 pub(crate) struct Place {
     places: Rc<Inner>,
     turn: u64,
@@ -50,10 +52,10 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// The index of the log's segment takes so many bytes now.
+    /// Sets the memory charged for this segment's index to `index_bytes`.
     pub(super) fn hold(&mut self, index_bytes: usize) {
         let mut held = self.places.held.borrow_mut();
-        let others = held.bytes().checked_sub(self.index_bytes).expect("what a place holds was counted");
+        let others = held.bytes().checked_sub(self.index_bytes).expect("a slot's index bytes are included in the pool's reservation");
         held.hold(others + index_bytes);
         self.index_bytes = index_bytes;
     }
@@ -67,15 +69,15 @@ impl Drop for Place {
 }
 
 impl Places {
-    /// So many, at least one. `finished` rings when a drain or a flush of a log has ended.
+    /// Creates a pool of `max_slots` slots, at least one. `finished` is notified whenever a log's drain or flush ends.
     pub(crate) fn new(most: usize, accounts: &Accounts, finished: Bell) -> Places {
         let (next_turn, taken) = (Cell::new(0), RefCell::default());
         let (accounts, held) = (accounts.clone(), RefCell::new(accounts.nothing(Class::OpenSegments)));
         Places(Rc::new(Inner { most: most.max(1), accounts, held, finished, next_turn, taken }))
     }
 
-    /// Whether there is memory for the indexes that are open: half of what the tail cache can spare, and a quarter more for those of
-    /// logs that are busy. A core that can spare nothing keeps as many as readers do.
+    /// Returns true if the open indexes are within their memory limit: half of what the tail cache can spare, or three
+    /// quarters if no open log is idle. The limit is never below that for readers' indexes.
     fn has_memory(&self, now: Instant) -> bool {
         let accounts = &self.0.accounts;
         let (held, least) = (self.0.held.borrow().bytes(), accounts.limit(Class::Indexes));
@@ -84,23 +86,25 @@ impl Places {
         held <= (most / 2).max(least) || held <= (most / 4 * 3).max(least) && !is_idle()
     }
 
-    /// How many are taken.
+    /// Returns the number of occupied slots.
     pub(crate) fn taken(&self) -> usize {
         self.0.taken.borrow().len()
     }
 
-    /// Rings when a drain or a flush has ended.
+    /// Returns the notification that fires when a drain or flush ends.
     pub(in crate::log) fn finished(&self) -> &Bell {
         &self.0.finished
     }
 
-    /// Gives a log, which is being drained, a place, or makes the one that it has the newest. Others that are being
-    /// drained are waited for if there is none: each of them has its place already.
+    /// Acquires a slot for `log`, or marks its slot as most recently used. The caller must hold the log's drain lock.
+    ///
+    /// If no slot is free, closes another log's segment. If all those logs are draining, waits for one of them; this
+    /// cannot deadlock, because each already has its slot.
     ///
     /// # Errors
-    /// Of the flush of a segment that had to be closed: not the fault of one file.
+    /// If flushing an evicted segment fails. Such an error is not confined to one file.
     pub(super) async fn take(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
-        assert!(log.borrow().is_draining(), "who takes a place is being drained");
+        assert!(log.borrow().is_draining(), "a log must hold its drain lock to acquire an open-file slot");
         drop(log.borrow_mut().segments.place.take());
         loop {
             if self.taken() < self.0.most && self.has_memory(io.now()) {
@@ -108,7 +112,7 @@ impl Places {
                 log.borrow_mut().segments.place = Some(place);
                 return Ok(());
             }
-            // Whoever holds a place and is being drained or flushed rings when that is over.
+            // A slot holder that is draining or flushing notifies when it finishes.
             let seen = self.0.finished.rings();
             match self.oldest() {
                 Some(oldest) => {
@@ -130,7 +134,7 @@ impl Places {
         place
     }
 
-    /// The log written longest ago that can be closed now.
+    /// Returns the least recently written log whose segment can be closed now.
     fn oldest(&self) -> Option<SharedLog> {
         let taken = self.0.taken.borrow();
         taken.values().filter_map(|taken| taken.log.upgrade()).find(|log| log.borrow().may_begin(Activity::Close))

@@ -1,8 +1,8 @@
-//! Reading a log: from the tail's memory, or whole checked runs from a segment.
+//! Reads a log, from the in-memory tail or as whole checksum ranges from a segment.
 //!
-//! Invariant: no byte from disk is handed out that does not match the checksum of its run. Where a fault has hit a run
-//! all of it is damaged: a batch's own CRC says nothing of its partition, so that a misdirected block may hold one that
-//! is whole, fits in, and is another partition's.
+//! Invariant: bytes from disk are returned only if their range matches its checksum. On a mismatch the entire range
+//! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
+//! plausible batch of another partition.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -27,40 +27,42 @@ use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
 
-/// What a read found.
+/// The result of reading a log.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// Whole batches; none if there is nothing below the bound.
+    /// Complete batches; empty if there are none below the requested end offset.
     Batches(Vec<Bytes>),
-    /// There is something, but no whole batch within `max_bytes`.
+    /// Records exist, but the first batch exceeds `max_bytes`.
     TooLarge,
-    /// The record at this offset was destroyed by a fault.
+    /// The record at the requested offset is corrupt.
     Damaged,
 }
 
 impl Found {
-    /// What was taken of batches that are there.
+    /// Wraps the batches selected from existing records. An empty selection means `TooLarge`, unless `at_least_one` is
+    /// set.
     fn of(chunks: Vec<Bytes>, at_least_one: bool) -> Found {
         if chunks.is_empty() && !at_least_one { Found::TooLarge } else { Found::Batches(chunks) }
     }
 }
 
-/// What tells sealed segments apart: one that was cut has another size.
+/// Cache key of a sealed segment: partition, name and size. The size distinguishes a segment from its truncated
+/// version.
 type Key = (PartitionId, SegmentName, u64);
 
-/// A sealed segment's file and runs, kept for the next read.
+/// A cache entry: a sealed segment's open file and its index.
 struct Opened {
     key: Key,
     file: File,
     runs: Rc<Vec<Run>>,
-    /// Its aborted transactions, once someone has asked for them.
+    /// The segment's aborted transactions, loaded on first use.
     aborted: OnceCell<Rc<Vec<AbortedTransaction>>>,
-    /// For the runs, while it is kept.
+    /// The memory reserved for `ranges` while the entry exists.
     _held: Reservation,
 }
 
-/// Segments that one core has open for reading, as many as there are descriptors and memory for: the one used longest ago
-/// goes first. As many reads open files at the same time as there are descriptors and memory for; others wait.
+/// One core's LRU cache of segments open for reading, limited by file descriptors and memory. Also limits the number of
+/// concurrent disk reads; further reads wait.
 #[derive(Clone)]
 pub(crate) struct OpenSegments(Rc<Cache>);
 
@@ -69,15 +71,16 @@ struct Cache {
     accounts: Accounts,
     opened: RefCell<VecDeque<Rc<Opened>>>,
     reads_left: Cell<usize>,
-    /// Rings when a read has ended.
+    /// Notified when a read releases its permit.
     ended: Bell,
-    /// Of a batch that is larger than [`DISK_READ_BYTES`] twice: its reader did not know, and has reserved no memory for it.
+    /// Serializes reads of batches larger than twice [`DISK_READ_BYTES`], for which the reader could not reserve memory
+    /// in advance.
     large_reads: Line,
-    /// By time: each holds a batch and its codec's window, which the producer has chosen.
+    /// Serializes timestamp lookups. Each holds a batch and a decompression window whose size the producer chose.
     searches: Line,
 }
 
-/// Entitles a read to open a segment's files.
+/// A permit for one disk read to open a segment's files. Released on drop.
 pub(in crate::log) struct Permit(OpenSegments);
 
 impl Drop for Permit {
@@ -89,9 +92,9 @@ impl Drop for Permit {
 }
 
 impl OpenSegments {
-    /// None yet; so many are kept, and so many read at the same time.
+    /// Creates an empty cache. `descriptors` limits the cached segments and the concurrent reads.
     pub(crate) fn new(descriptors: &SegmentDescriptors, accounts: &Accounts) -> OpenSegments {
-        // A read takes a whole run, however little its reader has asked for and reserved.
+        // A read loads a whole checksum range, however little the reader requested and reserved.
         let reads = descriptors.reads.min(2 * accounts.limit(Class::Answers) / DISK_READ_BYTES);
         OpenSegments(Rc::new(Cache {
             most: descriptors.cached,
@@ -104,22 +107,22 @@ impl OpenSegments {
         }))
     }
 
-    /// Forgets the segments of a partition: its topic is gone, or it has other runs.
+    /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
     pub(crate) fn forget(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
     }
 
-    /// Waits until another read may begin.
+    /// Waits for a permit to read from disk.
     pub(in crate::log) async fn permit(&self) -> Permit {
         let left = || self.0.reads_left.get().checked_sub(1);
         self.0.reads_left.set(self.0.ended.until(left).await);
         Permit(self.clone())
     }
 
-    /// Waits until a read of that log's segments may begin.
+    /// Waits for a read permit and verifies that the log owns its directory.
     ///
     /// # Errors
-    /// See [`directory::check`].
+    /// See [`directory::check_ownership`].
     pub(in crate::log) async fn permit_for(&self, io: &Io, log: &SharedLog) -> io::Result<Permit> {
         let permit = self.permit().await;
         directory::check(io, log).await.map(|()| permit)
@@ -133,7 +136,8 @@ impl OpenSegments {
         Some(opened)
     }
 
-    /// Keeps a sealed segment, unless there is no memory for its runs even without the others.
+    /// Caches a sealed segment, evicting others as necessary. The segment is not cached if its index does not fit even
+    /// then.
     fn put(&self, key: Key, file: File, runs: Rc<Vec<Run>>) {
         let mut cache = self.0.opened.borrow_mut();
         if cache.len() >= self.0.most {
@@ -150,14 +154,14 @@ impl OpenSegments {
     }
 }
 
-/// What a read from a segment came to.
+/// The result of reading one segment.
 enum Read {
     Found(Found),
-    /// Compaction has left nothing from the offset up to this one.
+    /// Compaction removed all records from the requested offset up to this one.
     Gap(i64),
 }
 
-/// A read from a segment that is ready to be done without the log.
+/// Everything needed to read one segment without borrowing the log.
 pub(in crate::log) struct DiskRead {
     id: PartitionId,
     dir: Rc<Path>,
@@ -165,8 +169,8 @@ pub(in crate::log) struct DiskRead {
     active: Option<(File, Rc<Vec<Run>>)>,
 }
 
-/// Reads whole batches from the one that holds `offset` on, of those that end at or before `end_offset`, up to
-/// `max_bytes`; if `at_least_one`, the first even if it is larger. `offset` lies within the log.
+/// Reads complete batches, starting with the one that contains `offset` and ending at or before `end_offset`, up to
+/// `max_bytes`. With `at_least_one`, the first batch is returned even if it is larger. `offset` must be within the log.
 pub(crate) async fn read(
     io: &Io,
     log: &SharedLog,
@@ -189,21 +193,24 @@ pub(crate) async fn read(
             if log.damage_at(offset).is_some() {
                 return Ok(Found::Damaged);
             }
-            // Whoever reads on meets the damage and is told; a gap in an answer would pass for a compacted log.
+            // Stop before a corrupt range, so that the next read reports it. A gap in the response would look like
+            // compaction.
             let visible_end = end_offset.min(log.damage_above(offset));
-            // Memory may have what compaction has removed: deleted values, or aborted ones of which no index tells any more.
+            // The tail may still hold records that compaction removed: deleted values, or aborted ones that no index
+            // lists any more.
             let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
             if let Some(chunks) = tail.and_then(|tail| tail.read(offset, visible_end, max_bytes, at_least_one)) {
                 return Ok(Found::of(chunks, at_least_one));
             }
             visible_end
         };
-        // A plan has hold of an open file.
+        // Take the permit first, because a planned read holds an open file.
         let _permit = opened.permit_for(io, log).await?;
         let disk =
             plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
-            // Compaction may have left nothing of the last segment: then the log goes on in the tail, until a new one has batches.
+            // Compaction may have removed the last segment entirely. The log then continues in the tail until a new
+            // segment has batches.
             let log = log.borrow();
             if !(log.log_start_offset()..log.compacted_end()).contains(&offset) {
                 break;
@@ -213,7 +220,7 @@ pub(crate) async fn read(
         };
         let name = disk.segment.name();
         match disk.run(io, opened, offset, visible_end, max_bytes, at_least_one).await {
-            // Compaction has put another segment in its place, or its records were given up.
+            // The segment was replaced by compaction or deleted by retention.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
                 if offset < log.borrow().log_start_offset() {
                     return Err(error);
@@ -227,11 +234,12 @@ pub(crate) async fn read(
     Ok(Found::Batches(Vec::new()))
 }
 
-/// The aborted transactions of which `[offset, end_offset)` may hold records, in the order of their markers.
-/// All transactions that begin there have ended: the range lies below the last stable offset.
+/// Returns the aborted transactions that may have records in `offset..end_offset`, in marker order. The range must lie
+/// below the last stable offset.
 ///
 /// # Errors
-/// `InvalidData` if an index and what it is rebuilt from are damaged, so that nobody can say what was aborted there.
+/// `InvalidData` if the aborted transactions are unknown, because both a transaction index and the data needed to
+/// rebuild it are corrupt.
 pub(crate) async fn aborted_transactions(
     io: &Io,
     log: &SharedLog,
@@ -240,7 +248,7 @@ pub(crate) async fn aborted_transactions(
     end_offset: i64,
 ) -> io::Result<Vec<AbortedTransaction>> {
     let mut found = Vec::new();
-    // What ended before it is found already, whatever segments tell of it meanwhile.
+    // Transactions that end before `from` are already collected, even if the segments change in the meantime.
     let mut from = offset;
     loop {
         let (dir, id, segments) = {
@@ -256,9 +264,9 @@ pub(crate) async fn aborted_transactions(
                 transaction_index::collect(rest, (offset, from), end_offset, &mut found);
                 return reject_unknown(found);
             }
-            (log.dir.clone(), log.id, log.segments[..=with_aborted.expect("there is one")].to_vec())
+            (log.dir.clone(), log.id, log.segments[..=with_aborted.expect("a segment with aborted transactions was found")].to_vec())
         };
-        let segment = segments.last().expect("there is one");
+        let segment = segments.last().expect("the selected segments are not empty");
         let cached = opened.get(id, segment);
         let loaded = cached.as_ref().and_then(|opened| opened.aborted.get().cloned());
         let entries = match loaded {
@@ -267,7 +275,8 @@ pub(crate) async fn aborted_transactions(
                 let _permit = opened.permit_for(io, log).await?;
                 let loaded = transaction_index::load_or_rebuild(io, &dir, &segments).await;
                 let is_whole = loaded.as_ref().is_ok_and(|loaded| loaded.in_file);
-                // Compaction may have put others in their place: of files that are gone nobody can say what was aborted.
+                // Compaction may have replaced the segments during the load. Retry, because a result from deleted files
+                // is unreliable.
                 if !is_whole && !log.borrow().is_deleted() && log.borrow().segments.place_of(&segments).is_none() {
                     continue;
                 }
@@ -284,23 +293,25 @@ pub(crate) async fn aborted_transactions(
     }
 }
 
-/// The transactions; fails if one of them stands for lost ones.
+/// Returns `found`, or fails if it contains a placeholder for transactions whose outcome was lost.
 fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTransaction>> {
     match found.iter().find(|entry| entry.is_unknown()) {
         Some(lost) => {
             let (from, to) = (lost.first_offset, lost.last_offset);
-            let why = format!("which transactions from {from} to {to} were aborted is lost");
+            let why = format!("cannot determine the aborted transactions between offsets {from} and {to} because of data \
+                 corruption");
             Err(io::Error::new(io::ErrorKind::InvalidData, why))
         }
         None => Ok(found),
     }
 }
 
-/// The read of the segment that holds `offset`, or else of the next one.
+/// Prepares a read of the segment that contains `offset`, or else of the next segment. Returns `None` if there is
+/// neither.
 pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
     let at = log.segments.partition_point(|segment| segment.end_offset <= offset);
     let segment = *log.segments.get(at)?;
-    // While a drain holds the active segment, it is read as the log's list of segments has it.
+    // If the open active segment is unavailable, the read uses the log's segment list instead.
     let active = log.segments.active.as_ref().filter(|active| active.segment.base_offset == segment.base_offset);
     let active = active.map(|active| {
         let runs: Vec<Run> = active.runs.iter().copied().chain(active.segment.open_run).collect();
@@ -325,7 +336,7 @@ impl DiskRead {
         Ok((file, runs))
     }
 
-    /// The segment's file and its runs, of which nobody is told.
+    /// Returns the segment's file and checksum ranges without using or filling the cache.
     pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<Run>)> {
         if let Some((file, runs)) = &self.active {
             return Ok((file.clone(), runs.to_vec()));
@@ -348,7 +359,7 @@ impl DiskRead {
         let (file, runs) = self.open(io, opened).await?;
         let offset = offset.max(self.segment.base_offset);
         let first = offset_index::find(&runs, offset);
-        // No run where there must be one: of an index that was rebuilt, its batches are damaged.
+        // No range covers the offset: an index rebuild skipped these batches because they are corrupt.
         let Some(first_run) = runs.get(first).copied().filter(|run| run.base_offset <= offset) else {
             return Ok(Read::Found(Found::Damaged));
         };
@@ -365,7 +376,7 @@ impl DiskRead {
         let end = runs[last].end_position();
         let is_large = first_run.length as usize > 2 * DISK_READ_BYTES;
         let _turn = if is_large { Some(opened.0.large_reads.turn().await) } else { None };
-        // A block that cannot be read costs its run, as one that holds other bytes does.
+        // An unreadable block fails its range's checksum, like any other corruption.
         let (bytes, _) = file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
         let bytes = bytes.freeze();
         let mut taken = Taken::new(max_bytes, at_least_one);
@@ -394,8 +405,9 @@ impl DiskRead {
             if planted!(ReaderPassesOverDamage) {
                 continue;
             }
-            tracing::error!(partition = %self.id, base_offset = run.base_offset, "a run of the segment does not match its checksum");
-            // None of its batches: one that passes its own CRC may have been meant for another place.
+            tracing::error!(partition = %self.id, base_offset = run.base_offset, "checksum mismatch in a segment file; the records in the affected range are corrupt and will not \
+                 be served");
+            // Return no batch of this range: even one with a valid CRC may come from a misdirected write.
             if taken.is_empty() {
                 return Ok(Read::Found(Found::Damaged));
             }
@@ -408,7 +420,7 @@ impl DiskRead {
     }
 }
 
-/// Whether neighbouring runs are as they were written, each.
+/// Reads consecutive checksum ranges and returns, for each, whether it matches its checksum.
 pub(crate) async fn check_runs(io: &Io, file: &File, runs: &[Run]) -> io::Result<Vec<bool>> {
     let (Some(first), Some(last)) = (runs.first(), runs.last()) else { return Ok(Vec::new()) };
     let start = first.position - first.position % BLOCK as u64;
@@ -420,7 +432,8 @@ pub(crate) async fn check_runs(io: &Io, file: &File, runs: &[Run]) -> io::Result
     Ok(runs.iter().map(is_whole).collect())
 }
 
-/// Takes the batches of a whole run that end at or before `end_offset`.
+/// Collects the batches of a verified range that end at or before `end_offset`. Returns true if the read should
+/// continue with the next range.
 fn take_bounded(taken: &mut Taken, bytes: &Bytes, run: &Run, offset: i64, end_offset: i64) -> bool {
     if run.end_offset <= end_offset {
         return taken.take(bytes, run.base_offset, offset);
@@ -436,18 +449,18 @@ fn take_bounded(taken: &mut Taken, bytes: &Bytes, run: &Run, offset: i64, end_of
     false
 }
 
-/// A record found by its time.
+/// The result of an offset lookup by timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimedOffset {
     /// The record's timestamp in milliseconds.
     pub timestamp: i64,
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
-    /// The epoch of its batch.
+    /// The leader epoch of the record's batch; -1 if unknown.
     pub leader_epoch: i32,
 }
 
-/// What to look for.
+/// The kind of timestamp lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
     /// The first record with this timestamp or a later one.
@@ -456,9 +469,10 @@ pub(crate) enum Wanted {
     Greatest,
 }
 
-/// Looks for a record by its time among those below `end_offset`. Segments and runs that cannot hold it are
-/// passed over by what their index says; the others are read. Where a damaged run may hold it, that run's offset is
-/// the answer, with the time that was asked for: who reads there is told of the damage.
+/// Finds a record below `end_offset` by timestamp, using the indexes to skip segments and ranges that cannot match.
+///
+/// If the record may be in a corrupt range, returns that range's offset with the requested timestamp. A fetch at that
+/// offset then reports the corruption.
 pub(crate) async fn find_by_time(
     io: &Io,
     log: &SharedLog,
@@ -472,7 +486,7 @@ pub(crate) async fn find_by_time(
         let log = log.borrow();
         match wanted {
             Wanted::AtOrAfter(timestamp) => (timestamp, log.log_start_offset()),
-            // As in Kafka also a deleted one, as long as its segment is there.
+            // As in Kafka, this includes deleted records whose segment still exists.
             Wanted::Greatest => match greatest_timestamp(&log, end_offset) {
                 Some(timestamp) => (timestamp, log.segments.first().map_or(0, |first| first.base_offset)),
                 None => return Ok(None),
@@ -485,7 +499,7 @@ pub(crate) async fn find_by_time(
         let Some(from) = next_candidate(io, log, opened, offset, target).await? else {
             return Ok(None);
         };
-        // A run is read as a whole in any case.
+        // A checksum range is always read in full, so request that much.
         let Found::Batches(chunks) = read(io, log, opened, from, end_offset, RUN_BYTES, true).await? else {
             return Ok(Some(TimedOffset { timestamp: target, offset: from, leader_epoch: -1 }));
         };
@@ -501,10 +515,10 @@ pub(crate) async fn find_by_time(
     }
 }
 
-/// One past the last offset that is lost with the damaged one.
+/// Returns the exclusive end of the corrupt offset range that contains `offset`.
 ///
 /// # Errors
-/// If there is a lack of something, or the disk fails.
+/// On resource exhaustion or a disk failure.
 pub(crate) async fn end_of_damage(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
     if let Some((_, end)) = log.borrow().damage_at(offset) {
         return Ok(end);
@@ -513,12 +527,12 @@ pub(crate) async fn end_of_damage(io: &Io, log: &SharedLog, opened: &OpenSegment
     let disk = plan(&log.borrow(), offset);
     let Some(disk) = disk else { return Ok(offset + 1) };
     let runs = match disk.open(io, opened).await {
-        // All of it is lost.
+        // The whole segment is lost.
         Err(error) if DiskFault::is_of_file(&error) => return Ok(disk.segment.end_offset),
         opened => opened?.1,
     };
     let run = runs.iter().find(|run| run.end_offset > offset);
-    // Where no run is there is none that could be read.
+    // Offsets that no range covers are unreadable.
     Ok(run
         .map_or(disk.segment.end_offset, |run| if run.base_offset > offset { run.base_offset } else { run.end_offset }))
 }
@@ -530,7 +544,7 @@ fn greatest_timestamp(log: &Log, end_offset: i64) -> Option<i64> {
     segments.chain(tail).max()
 }
 
-/// The first offset at or above `offset` where a batch with a time of `target` or later may start.
+/// Returns the first offset at or above `offset` at which a batch with a timestamp of at least `target` may start.
 async fn next_candidate(
     io: &Io,
     log: &SharedLog,
@@ -564,7 +578,7 @@ async fn next_candidate(
         };
         let end = disk.segment.end_offset;
         let (_, runs) = match disk.open(io, opened).await {
-            // Compaction or retention was faster.
+            // Compaction or retention has removed the segment in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(disk.segment.name()) => {
                 continue;
             }

@@ -1,7 +1,8 @@
-//! A log as one of several: its batches on their way to followers, and those of a leader on their way into it.
+//! Log operations for replication: reading batches for followers, and appending a leader's batches.
 //!
-//! The invariant: a follower's log has no gap in its offsets. Where compaction has left one in the leader's, a batch without records
-//! covers it, until the follower's own compaction takes that away. So journal, drains and recovery know nothing of gaps.
+//! Invariant: a follower appends contiguous offsets. Where compaction has left a gap in the leader's log, an empty
+//! filler batch covers the gap until the follower's own compaction removes it. The journal, the drain and recovery
+//! therefore never see gaps.
 
 use std::ops::Range;
 
@@ -14,17 +15,19 @@ use crate::log::recovery::compaction_bounds::Bounds;
 use crate::record::BatchBuilder;
 use crate::record::batch::{BatchView, batches};
 
-/// Where a batch has its CRC, what that covers, and its last offset's delta.
+/// Byte range of the CRC in a batch header. The CRC covers everything after it.
 const CRC: Range<usize> = 17..21;
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 
 impl Log {
-    /// Whether what is appended from now on can be sent before it is durable (rule R1 of the model `replication`).
+    /// Sets whether future appends are kept readable in memory before they are durable (replication R1: a leader may
+    /// send records before flushing them).
     pub(crate) fn keep_unflushed(&mut self, keeps: bool) {
         self.unflushed = keeps.then(|| self.unflushed.take().unwrap_or_default());
     }
 
-    /// Batches from the first of `offsets` on, at least one and up to `max_bytes`, if they are in memory.
+    /// Returns batches from `offsets.start`: at least one, otherwise up to `max_bytes`. Returns `None` if they are not
+    /// in memory.
     pub(crate) fn copy_from_memory(&self, offsets: Range<i64>, max_bytes: usize) -> Option<Vec<Bytes>> {
         let Range { start, end } = offsets;
         let source = match start < self.durable_end_offset() {
@@ -35,8 +38,8 @@ impl Log {
         source.and_then(read).filter(|chunks| !chunks.is_empty())
     }
 
-    /// Up to where these batches, which were read of `offsets`, say what the log holds. `None` if something is missing among them that
-    /// no compaction can have removed.
+    /// Returns the offset up to which `chunks`, read for `offsets`, represent the log. Returns `None` if they have a
+    /// gap that compaction cannot explain.
     pub(crate) fn end_of_copy(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
         let mut end = offsets.start;
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)) {
@@ -46,42 +49,44 @@ impl Log {
         if chunks.is_empty() { Some(offsets.end).filter(|end| *end <= self.bounds.holes) } else { Some(end) }
     }
 
-    /// Appends a leader's batch, which begins at the log's end. The journal has room.
+    /// Appends a batch from the leader. The batch must start at the log end offset, and the journal must have capacity
+    /// for it.
     pub(crate) fn append_copy(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
         let end = self.log_end_offset();
         self.forget_empty_epochs(end);
-        assert!(self.leader_epochs().latest() <= Some(epoch), "{}: epochs do not go back", self.id);
-        assert!(batch.base_offset() == end || batch.record_count() == 0, "{}: a record keeps its offset", self.id);
+        assert!(self.leader_epochs().latest() <= Some(epoch), "{}: leader epochs must not decrease", self.id);
+        assert!(batch.base_offset() == end || batch.record_count() == 0, "{}: a replicated batch must start at the log end offset", self.id);
         self.append(journal, batch, epoch);
     }
 
-    /// An epoch in which nothing was written may be newer than that of the batch which comes at `offset`.
+    /// Removes leader epochs that start at or after `offset`. They hold no records, and may be newer than the epoch of
+    /// the batch to be appended there.
     pub(super) fn forget_empty_epochs(&mut self, offset: i64) {
         if self.leader_epochs().starts().last().is_some_and(|(_, start)| *start >= offset) {
             *self.epochs() = self.leader_epochs().before(offset);
         }
     }
 
-    /// How far it is compacted.
+    /// Returns the log's compaction bounds.
     pub(crate) fn bounds(&self) -> Bounds {
         self.bounds
     }
 
-    /// That is durable with the next checkpoint.
+    /// Sets the compaction bounds. The change becomes durable with the next checkpoint.
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
         self.dirty |= std::mem::replace(&mut self.bounds, bounds) != bounds;
     }
 
-    /// The first offset whose record the journal has lost, if it still matters.
+    /// Returns the first offset, at or above the log start offset, whose record was lost to journal corruption.
     pub(crate) fn first_damage(&self) -> Option<i64> {
         let start = self.log_start_offset();
         self.damage_at(start).map(|_| start).or(Some(self.damage_above(start)).filter(|at| *at < i64::MAX))
     }
 }
 
-/// A batch without records that takes so many offsets, or as many as a batch can.
+/// Builds a batch without records that spans `offsets` offsets, capped at the maximum span of a batch.
 pub(crate) fn filler(offsets: i64) -> Vec<u8> {
-    assert!(offsets > 0, "a batch takes offsets");
+    assert!(offsets > 0, "a filler batch must span at least one offset");
     let mut batch = BatchBuilder::new().finish();
     let delta = i32::try_from(offsets - 1).unwrap_or(i32::MAX);
     batch[LAST_OFFSET_DELTA].copy_from_slice(&delta.to_be_bytes());
@@ -97,7 +102,7 @@ mod tests {
     #[test]
     fn a_filler_is_a_whole_batch_of_nobody() {
         let bytes = filler(7);
-        let batch = BatchView::parse(&bytes).expect("it is a batch");
+        let batch = BatchView::parse(&bytes).expect("the filler is a valid batch");
         assert!(batch.crc_ok());
         assert_eq!((batch.last_offset_delta(), batch.record_count(), batch.producer_id()), (6, 0, -1));
     }

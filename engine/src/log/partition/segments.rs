@@ -1,7 +1,7 @@
-//! Which segments a log has, replaces and gives up, and the one that is open.
+//! A log's list of segments and its open active segment.
 //!
-//! Invariants: they are in order, and only the last one may take batches. The files of one that the log does not have any more
-//! stay until no durable checkpoint names it.
+//! Invariants: the segments are in offset order, and only the last may be appended to. The files of a dropped segment
+//! are kept until no durable checkpoint lists it.
 
 use std::io;
 use std::ops::Deref;
@@ -10,22 +10,23 @@ use super::open_files::Place;
 use crate::log::PartitionId;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 
-/// Whether the durable checkpoint names segments that are not the log's any more: their files must stay until it does not.
+/// Whether the durable checkpoint still lists segments that the log has dropped. Their files must be kept while it
+/// does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outdated {
     No,
-    /// It does until the one is durable that is being written.
+    /// The checkpoint is outdated, but the one being written will be current.
     Until,
     Yes,
 }
 
 /// The segments of a log, oldest first.
 pub(crate) struct Segments {
-    /// Of the unsealed one as the checkpoint has it.
+    /// The metadata of all segments, including the unsealed one, as a checkpoint stores it.
     list: Vec<Segment>,
-    /// The unsealed segment's files, once it has been opened. Boxed, for idle logs have none.
+    /// The unsealed segment's open files and indexes. Boxed because idle logs have none.
     pub(super) active: Option<Box<ActiveSegment>>,
-    /// What entitles the log to have them open.
+    /// The open-file slot that permits keeping `active` open.
     pub(super) place: Option<Place>,
     outdated: Outdated,
 }
@@ -39,22 +40,22 @@ impl Deref for Segments {
 }
 
 impl Segments {
-    /// As a checkpoint has them.
+    /// Creates the list from checkpointed metadata, with no files open.
     pub(super) fn restore(list: Vec<Segment>) -> Segments {
         Segments { list, active: None, place: None, outdated: Outdated::No }
     }
 
-    /// No file is open from now on.
+    /// Closes the active segment's files without flushing, and releases the open-file slot.
     pub(super) fn close(&mut self) {
         (self.active, self.place) = (None, None);
     }
 
-    /// Whether no durable checkpoint names one that is not the log's any more.
+    /// Returns true if no durable checkpoint lists a segment that the log has dropped.
     pub(super) fn are_as_checkpointed(&self) -> bool {
         self.outdated == Outdated::No
     }
 
-    /// What a checkpoint says of them that is written now.
+    /// Returns the segment list for a checkpoint that is about to be written.
     pub(super) fn record(&mut self) -> Vec<Segment> {
         if self.outdated == Outdated::Yes {
             self.outdated = Outdated::Until;
@@ -62,29 +63,30 @@ impl Segments {
         self.list.clone()
     }
 
-    /// It is durable.
+    /// Called when the checkpoint with the list from the last `record` call has become durable.
     pub(super) fn on_checkpoint(&mut self) {
         if self.outdated == Outdated::Until {
             self.outdated = Outdated::No;
         }
     }
 
-    /// Whether the segment is still one of them.
+    /// Returns true if the list contains segment `name`.
     pub(super) fn has(&self, name: SegmentName) -> bool {
         self.list.iter().any(|segment| segment.name() == name)
     }
 
-    /// Where these are among them; `None` if they are not there any more, or not as they were.
+    /// Returns the index at which `segments` appear consecutively in the list, or `None` if any was removed or has a
+    /// different end offset.
     pub(super) fn place_of(&self, segments: &[Segment]) -> Option<usize> {
         let at = self.list.iter().position(|segment| segment.name() == segments[0].name())?;
-        // A log that was cut has shorter ones under the same names.
+        // Truncation shortens a segment without changing its name.
         let is_same =
             |(now, then): (&Segment, &Segment)| now.name() == then.name() && now.end_offset == then.end_offset;
         let are_there = at + segments.len() <= self.list.len() && self.list[at..].iter().zip(segments).all(is_same);
         are_there.then_some(at)
     }
 
-    /// Those from `at` on, as many as `old`, are that one from now on, or nothing.
+    /// Replaces the segments `old`, which start at index `at`, with `new`. If `new` is `None`, removes them.
     pub(super) fn replace(&mut self, at: usize, old: &[Segment], mut new: Option<Segment>) {
         if planted!(OlderGenerationSurvives) {
             new = old.first().copied();
@@ -93,11 +95,11 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
-    /// How many lie before the log's start. One that is not sealed does when nothing is written to it any more, and what is
-    /// drained `ends` before the start.
+    /// Counts the leading segments that lie entirely below `log_start_offset`. An unsealed segment counts only if no
+    /// drain is running and the drained end is not above the start offset.
     pub(super) fn old(&self, log_start_offset: i64, drained_end_offset: i64, is_draining: bool) -> usize {
         let ends = !is_draining && drained_end_offset <= log_start_offset;
-        // An empty one at the end is where the log goes on.
+        // Keep an empty last segment, because the log continues there.
         let is_next = |segment: &Segment| segment.size == 0 && segment.base_offset == drained_end_offset;
         let is_old = |segment: &&Segment| {
             segment.end_offset <= log_start_offset && (segment.sealed || ends) && !is_next(segment)
@@ -105,7 +107,7 @@ impl Segments {
         self.list.iter().take_while(is_old).count()
     }
 
-    /// Gives the first ones up; gives their bytes, `None` if there are none.
+    /// Removes the first `count` segments from the list. Returns their total size in bytes, or `None` if `count` is 0.
     pub(super) fn give_up(&mut self, old: usize) -> Option<u64> {
         if old == self.list.len() {
             self.close();
@@ -117,22 +119,22 @@ impl Segments {
         Some(self.list.drain(..old).map(|segment| segment.size).sum())
     }
 
-    /// They end before that one from now on, with `last` in its place.
+    /// Removes segment `first_removed` and all later ones, then appends `last` if given.
     pub(super) fn end_before(&mut self, first_gone: SegmentName, last: Option<Segment>) {
         let count = self.list.iter().position(|segment| segment.name() == first_gone);
-        self.list.truncate(count.expect("while a log is cut nobody removes what is above"));
+        self.list.truncate(count.expect("segments above the truncation offset are not removed concurrently"));
         self.list.extend(last);
         self.close();
         self.outdated = Outdated::Yes;
     }
 
-    /// The file of that one is as short as it says.
+    /// Records that the files of segment `name` have been truncated to the lengths in its metadata.
     pub(super) fn lost_excess(&mut self, name: SegmentName) {
         let same = self.list.iter_mut().find(|known| known.name() == name);
         same.into_iter().for_each(|known| known.has_excess = false);
     }
 
-    /// Changes when they were received; whether any was.
+    /// Applies `change` to every segment's receive time. Returns true if any value changed.
     pub(super) fn change_ages(&mut self, change: impl Fn(u32) -> u32) -> bool {
         let mut is_changed = false;
         for segment in &mut self.list {
@@ -146,7 +148,7 @@ impl Segments {
         is_changed
     }
 
-    /// That one was received then, if not later.
+    /// Raises the receive time of the segment at `base_offset` to at least `received_s`.
     pub(super) fn note_age(&mut self, base_offset: i64, received_s: u32) {
         let active = self.active.iter_mut().map(|active| &mut active.segment);
         let same = self.list.iter_mut().chain(active).filter(|segment| segment.base_offset == base_offset);
@@ -158,49 +160,49 @@ impl Segments {
         &mut self.list
     }
 
-    /// A new one takes the next batches.
+    /// Appends a newly created segment and makes it the active one.
     pub(super) fn begin(&mut self, active: ActiveSegment) {
         self.list.push(active.segment);
         self.active = Some(Box::new(active));
     }
 
-    /// The last one is open again.
+    /// Makes the reopened last segment the active one.
     pub(super) fn reopened(&mut self, active: ActiveSegment) {
         self.set_last(active.segment);
         self.active = Some(Box::new(active));
     }
 
-    /// The active one's files are sealed: the next bytes go to another one.
+    /// Marks the active segment as sealed and closes it, after its final flush.
     pub(super) fn seal_active(&mut self) {
-        let active = self.active.take().expect("a segment is being sealed");
+        let active = self.active.take().expect("the segment being sealed is open");
         self.set_last(Segment { sealed: true, ..active.segment });
     }
 
-    /// The last one takes no more batches, though it is neither cut to its length nor indexed as a sealed one is: its file
-    /// failed. What of it can be read is served, and the rest is answered as damaged.
+    /// Marks the last segment as sealed after a file error, without truncating it or completing its index. Readable
+    /// parts are still served, and the rest is reported as corrupt.
     pub(super) fn leave_last(&mut self, id: PartitionId, why: &io::Error) {
         self.active = None;
         let Some(last) = self.list.last().copied() else { return };
-        tracing::error!(partition = %id, segment = last.base_offset, "a segment takes no more batches, the log goes on in a new one: {why}");
+        tracing::error!(partition = %id, segment = last.base_offset, "cannot append to the active segment; continuing in a new segment: {why}");
         match last.size {
-            // A new one has its name.
+            // The next segment will reuse the empty one's name.
             0 => drop(self.list.pop()),
             _ => self.set_last(Segment { sealed: true, ..last }),
         }
     }
 
-    /// That is the last one, or what has become of it.
+    /// Updates the last segment's metadata, or appends `segment` if it has a higher base offset.
     pub(super) fn set_last(&mut self, segment: Segment) {
         match self.list.last_mut() {
             Some(last) if last.base_offset == segment.base_offset => {
                 assert!(
                     !last.sealed && last.end_offset <= segment.end_offset,
-                    "a segment only grows, until it is sealed: {last:?}, {segment:?}"
+                    "a segment may only grow, and only until it is sealed: {last:?}, {segment:?}"
                 );
                 *last = segment;
             }
             last => {
-                assert!(last.is_none_or(|last| last.base_offset < segment.base_offset), "segments are in order");
+                assert!(last.is_none_or(|last| last.base_offset < segment.base_offset), "segment base offsets must increase");
                 self.list.push(segment);
             }
         }

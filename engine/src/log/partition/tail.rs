@@ -1,7 +1,7 @@
-//! The newest durable batches of a log, in the very memory from which the journal was written.
+//! The tail: a log's most recent durable batches, kept in the buffers from which the journal was written.
 //!
-//! Invariant: chunks are in offset order; those at and above the drained end are pinned, those before it
-//! are a cache and may go at any time, oldest first. It knows nothing of files.
+//! Invariants: chunks are in offset order. Chunks at or above the drained end are pinned. Earlier ones are a cache and
+//! may be evicted at any time, oldest first. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,62 +12,63 @@ use crate::limits::COPIED_SLICE_BYTES;
 use crate::log::segment::chunk::Chunk;
 use crate::record::batch::batches;
 
-/// Recent chunks of a log.
+/// A log's most recent batches, held in memory as chunks in offset order.
 #[derive(Debug, Default)]
 pub(crate) struct Tail(VecDeque<Chunk>);
 
 impl Tail {
-    /// Adds the next chunk.
+    /// Appends a chunk, which must not start before the end of the last one.
     pub(crate) fn push(&mut self, chunk: Chunk) {
-        assert!(self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset), "chunks come in offset order");
+        assert!(self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset), "tail chunks must be added in offset order");
         self.0.push_back(chunk);
     }
 
-    /// A chunk was written again to a newer journal file: the older one no longer matters for it.
+    /// Replaces a chunk with its `copy` in a newer journal file, so that it no longer depends on the older file.
     pub(crate) fn moved(&mut self, copy: Chunk) {
         let at = self.0.partition_point(|chunk| chunk.base_offset < copy.base_offset);
         if let Some(chunk) = self.0.get_mut(at)
             && chunk.base_offset == copy.base_offset
         {
-            assert_eq!(chunk.end_offset, copy.end_offset, "a copy holds the same records");
+            assert_eq!(chunk.end_offset, copy.end_offset, "a copied-forward chunk must cover the same offsets as its original");
             *chunk = copy;
         }
     }
 
-    /// The bytes of the chunk that ends at `end_offset`, if they lie in that memory.
+    /// Returns the length of the chunk that ends at `end_offset`, if its bytes lie within the address range `memory`.
     pub(crate) fn len_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         let chunk = self.0.get(self.0.partition_point(|chunk| chunk.end_offset < end_offset))?;
         let is_there = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
         is_there.then_some(chunk.bytes.len())
     }
 
-    /// Gives the chunk that ends at `end_offset`, which is here, memory of its own; gives the address.
+    /// Copies the chunk that ends at `end_offset`, which must exist, into its own allocation. Returns the new address.
     pub(crate) fn copy_out(&mut self, end_offset: i64) -> usize {
         let at = self.0.partition_point(|chunk| chunk.end_offset < end_offset);
-        let chunk = self.0.get_mut(at).filter(|chunk| chunk.end_offset == end_offset).expect("it is here");
+        let chunk = self.0.get_mut(at).filter(|chunk| chunk.end_offset == end_offset).expect("the chunk to copy out is in the tail");
         chunk.bytes = Bytes::copy_from_slice(&chunk.bytes);
         chunk.bytes.as_ptr() as usize
     }
 
-    /// Lets go of the chunks that end at or before `offset`.
+    /// Evicts the chunks that end at or before `offset`.
     pub(crate) fn evict_before(&mut self, offset: i64) {
         while self.0.front().is_some_and(|chunk| chunk.end_offset <= offset) {
             self.0.pop_front();
         }
     }
 
-    /// Lets go of so many chunks; whether there are more.
+    /// Drops up to `chunks` of the oldest chunks. Returns true if more remain.
     pub(crate) fn drop_first(&mut self, chunks: usize) -> bool {
         self.0.drain(..chunks.min(self.0.len()));
         !self.0.is_empty()
     }
 
-    /// Corrects when chunks were received, by a clock that was wrong.
+    /// Applies `change` to every chunk's receive time, to correct for a wrong clock.
     pub(super) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
         self.0.iter_mut().for_each(|chunk| chunk.received_s = change(chunk.received_s));
     }
 
-    /// Where the batch begins that lies across `offset`; the offset itself if none does.
+    /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` if no batch in the tail
+    /// does.
     pub(super) fn boundary(&self, offset: i64) -> i64 {
         let chunk = self.from(offset).next().filter(|chunk| chunk.base_offset < offset);
         let across =
@@ -75,28 +76,29 @@ impl Tail {
         across.map_or(offset, |batch| batch.base_offset().min(offset))
     }
 
-    /// Lets go of what is at and above `offset`, which is a boundary.
+    /// Removes all batches at or above `offset`, which must be a batch boundary.
     pub(super) fn cut(&mut self, offset: i64) {
         self.0.truncate(self.0.partition_point(|chunk| chunk.base_offset < offset));
         let Some(last) = self.0.pop_back_if(|last| last.end_offset > offset) else { return };
         let size = size_before(&last, offset);
-        // In memory of its own: nobody else knows a chunk that ends there.
+        // Copy the bytes, because the tail cache does not track a chunk with this new end offset.
         let bytes = Bytes::copy_from_slice(&last.bytes[..size]);
         self.0.push_back(Chunk { end_offset: offset, bytes, ..last });
     }
 
-    /// The first offset that is here.
+    /// Returns the first offset in the tail, or `None` if it is empty.
     pub(crate) fn start_offset(&self) -> Option<i64> {
         self.0.front().map(|chunk| chunk.base_offset)
     }
 
-    /// The chunks that hold `offset` or lie after it.
+    /// Iterates over the chunks that contain `offset` or come after it.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Chunk> {
         let at = self.0.partition_point(|chunk| chunk.end_offset <= offset);
         self.0.range(at..)
     }
 
-    /// Bytes of what lies at and above `offset`; `None` if that is not all here, or in more than so many chunks.
+    /// Returns the size in bytes of the batches from `offset` onwards. Returns `None` if some have been evicted or they
+    /// span more than `max_chunks` chunks.
     pub(crate) fn bytes_from(&self, offset: i64, most_chunks: usize) -> Option<usize> {
         let (mut bytes, mut chunks) = (0, self.from(offset));
         for chunk in chunks.by_ref().take(most_chunks) {
@@ -107,8 +109,9 @@ impl Tail {
         (is_here && chunks.next().is_none()).then_some(bytes)
     }
 
-    /// Whole batches from the one that holds `offset`, up to `end_offset` and `max_bytes`; if `at_least_one`,
-    /// the first of them even if it is larger. `None` if `offset` lies before what is here.
+    /// Returns complete batches, starting with the one that contains `offset`, up to `end_offset` and `max_bytes`. With
+    /// `at_least_one`, the first batch is returned even if it is larger. Returns `None` if the tail is empty or starts
+    /// after `offset`.
     pub(crate) fn read(
         &self,
         offset: i64,
@@ -121,7 +124,7 @@ impl Tail {
         }
         let mut taken = Taken::new(max_bytes, at_least_one);
         for chunk in self.from(offset) {
-            // Of a chunk of several batches some may be visible already.
+            // `end_offset` can fall inside a chunk of several batches.
             let size = if chunk.end_offset > end_offset { size_before(chunk, end_offset) } else { chunk.bytes.len() };
             if size == 0 || !taken.take(&chunk.bytes.slice(..size), chunk.base_offset, offset) {
                 break;
@@ -131,17 +134,17 @@ impl Tail {
     }
 }
 
-/// Bytes of the chunk's batches that end at or before `offset`.
+/// Returns the size in bytes of the chunk's batches that lie entirely below `offset`.
 fn size_before(chunk: &Chunk, offset: i64) -> usize {
     let before = batches(&chunk.bytes).map_while(Result::ok).take_while(|batch| batch.last_offset() < offset);
     before.map(|batch| batch.total_size()).sum()
 }
 
-/// What a read has gathered. Small slices are copied: each would keep its whole buffer in memory until the answer is
-/// written.
+/// Collects batches for a read, up to a size limit. Small slices are copied, because each would otherwise keep its
+/// whole buffer alive until the response is sent.
 pub(super) struct Taken {
     chunks: Vec<Bytes>,
-    /// Copies, after all chunks.
+    /// Copies of small slices. They follow everything in `chunks`.
     copied: BytesMut,
     bytes: usize,
     max_bytes: usize,
@@ -149,23 +152,25 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    /// Nothing yet; up to `max_bytes`, but the first batch also if it is larger and `at_least_one`.
+    /// Creates a collector for up to `max_bytes`. With `at_least_one`, the first batch is accepted even if it is
+    /// larger.
     pub(super) fn new(max_bytes: usize, at_least_one: bool) -> Taken {
         Taken { chunks: Vec::new(), copied: BytesMut::new(), bytes: 0, max_bytes, at_least_one }
     }
 
-    /// Whether nothing was taken.
+    /// Returns true if no batch has been collected.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// All that was taken, in order.
+    /// Returns the collected batches, in order.
     pub(super) fn into_chunks(mut self) -> Vec<Bytes> {
         self.end_copies();
         self.chunks
     }
 
-    /// Takes the batches of `bytes` that reach `offset`, as many as fit; false when no more will.
+    /// Collects as many batches of `bytes` as fit, skipping those entirely below `offset`. Returns false once the limit
+    /// is reached.
     pub(super) fn take(&mut self, bytes: &Bytes, base_offset: i64, offset: i64) -> bool {
         let whole = base_offset >= offset && self.bytes + bytes.len() <= self.max_bytes;
         if whole {

@@ -1,10 +1,13 @@
-//! The memory of one core's tails: which buffers hold durable batches, oldest first, and which of them may go.
+//! Memory accounting and eviction for the tails of one core's logs.
 //!
-//! A journal group is one buffer, shared by the chunks of all partitions that have a part in it. Chunks that are in a
-//! segment may go at any time. A chunk that is not yet, is *pinned*: with few of them in a buffer they are copied out of
-//! it, with many the buffer stays and is looked at again later; in neither case do they keep a later buffer from going.
-//! To look at all chunks of a buffer costs as much as it has partitions, so that one that stays is *passed over* for a while.
-//! Invariant: with nothing pinned, what is held stays within the budget after each [`TailCache::evict`].
+//! Each commit group is one buffer, shared by the chunks of all partitions in that group. Buffers are evicted oldest
+//! first. A drained chunk can be evicted at any time, whereas an undrained chunk is *pinned*. If pinned chunks fill at
+//! most half of a buffer, they are copied out; otherwise the buffer is requeued. Either way they do not block the
+//! eviction of later buffers.
+//!
+//! Examining a buffer costs time proportional to its number of chunks, so a requeued buffer is skipped for a while.
+//!
+//! Invariant: if nothing is pinned, the cache is within its budget after each [`TailCache::evict`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,39 +18,41 @@ use super::{Log, SharedLog};
 use crate::io::buffer::capacity_for;
 use crate::log::PartitionId;
 
-/// A chunk, by its partition and its end.
+/// Identifies a tail chunk by partition and end offset.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     id: PartitionId,
     end_offset: i64,
-    /// The address of its own memory, if it was copied out of a buffer.
+    /// The address of the chunk's own allocation, if it was copied out of a shared buffer.
     copy: Option<usize>,
 }
 
 impl Place {
-    /// The bytes of the chunk that are in no segment yet, if it still lies where it was: in its own memory, or in that.
+    /// Returns the chunk's length if it is undrained and still stored in its own copy or, without one, in the address
+    /// range `memory`.
     fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
         let own = self.copy.map(|at| at..at + 1);
         log.pinned_in(own.as_ref().unwrap_or(memory), self.end_offset)
     }
 }
 
-/// A buffer, by the addresses of its bytes, and the chunks that may lie in it; or copies of some, which have none in common.
+/// A cache entry: a shared buffer's address range and the chunks that may be in it. With an empty range, a set of
+/// separately allocated copies.
 struct Held {
-    /// Grows from the front to the back.
+    /// The entry's sequence number, which increases from the front of the queue to the back.
     number: u64,
     memory: Range<usize>,
-    /// What it takes of the budget.
+    /// The bytes charged to the cache's budget.
     bytes: usize,
     chunks: Vec<Place>,
-    /// Its largest pinned chunk when they were last looked at. While that is pinned the buffer is passed over.
+    /// The largest pinned chunk at the last examination. The buffer is skipped while that chunk stays pinned.
     largest: Option<Place>,
-    /// How often it has been passed over since, and how often it is to be at most: twice as often each time.
+    /// The number of skips since the last examination. Limited by `max_skips`, which doubles with each examination.
     passed: u32,
     most_passed: u32,
 }
 
-/// A buffer is passed over no more often than this: its largest chunk may be that of an idle partition.
+/// Maximum consecutive skips of a buffer, because its largest chunk may belong to an idle partition.
 const MOST_PASSED: u32 = 64;
 
 impl Held {
@@ -55,21 +60,21 @@ impl Held {
         Held { number: 0, memory, bytes, chunks, largest: None, passed: 0, most_passed: 0 }
     }
 
-    /// Whether there is no sense in looking at its chunks now.
+    /// Returns true if examining this buffer is not worthwhile yet, and counts the skip.
     fn is_passed_over(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
         let Some(largest) = self.largest.filter(|_| self.passed < self.most_passed) else { return false };
         self.passed += 1;
         log_of(largest.id).is_some_and(|log| largest.pinned(&log.borrow(), &self.memory).is_some())
     }
 
-    /// It stays, for that chunk among others.
+    /// Records the `largest` pinned chunk of a buffer that is kept, and doubles its skip limit.
     fn stay(&mut self, largest: Option<Place>) {
         (self.largest, self.passed) = (largest, 0);
         self.most_passed = (2 * self.most_passed).clamp(1, MOST_PASSED);
     }
 }
 
-/// See the module.
+/// Tracks the buffers that back one core's log tails, and evicts the oldest to stay within a memory budget.
 pub(crate) struct TailCache {
     held: VecDeque<Held>,
     last_number: u64,
@@ -78,22 +83,22 @@ pub(crate) struct TailCache {
 }
 
 impl TailCache {
-    /// An empty one that is to hold no more than `budget` bytes.
+    /// Creates an empty cache limited to `budget` bytes.
     pub(crate) fn new(budget: usize) -> TailCache {
         TailCache { held: VecDeque::new(), last_number: 0, bytes: 0, budget }
     }
 
-    /// Bytes held.
+    /// Returns the bytes currently charged to the cache.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// It is to hold no more than `budget` bytes from the next [`TailCache::evict`] on.
+    /// Sets the limit to `budget` bytes, effective from the next [`TailCache::evict`].
     pub(crate) fn set_budget(&mut self, budget: usize) {
         self.budget = budget;
     }
 
-    /// A buffer whose chunks, by partition and end offset, have become part of their logs.
+    /// Registers a buffer whose `chunks`, given as partition and end offset, have been added to their logs' tails.
     pub(crate) fn note(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
         if chunks.is_empty() {
             return;
@@ -110,19 +115,20 @@ impl TailCache {
         self.held.push_back(Held { number: self.last_number, ..held });
     }
 
-    /// Lets the oldest buffers go while there is more than the budget allows, looking at `most` of them.
+    /// Evicts the oldest buffers while the cache is over budget, visiting at most `max_buffers`. Returns the bytes
+    /// freed.
     pub(crate) fn evict(&mut self, most: usize, log_of: impl Fn(PartitionId) -> Option<SharedLog>) -> usize {
         let before = self.bytes;
         for _ in 0..most.min(self.held.len()) {
             if self.bytes <= self.budget {
                 break;
             }
-            let held = self.held.pop_front().expect("so many are held");
+            let held = self.held.pop_front().expect("the loop is limited by the number of cached buffers");
             self.bytes -= held.bytes;
             let left = self.held.len();
             self.let_go(held, &log_of);
             if planted!(EvictionStopsAtPinned) && self.held.len() > left {
-                let pinned = self.held.pop_back().expect("it was put back");
+                let pinned = self.held.pop_back().expect("the pinned buffer was requeued");
                 self.held.push_front(Held { number: 0, ..pinned });
                 break;
             }
@@ -130,8 +136,9 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
-    /// Forgets what is held for partitions that are gone, in the buffers from this one on, until it has looked at so many
-    /// chunks; gives where to go on, `None` if that was all. What is put behind the last one meanwhile has been looked at.
+    /// Removes the chunks of deleted partitions, starting at buffer number `from` and stopping after about `chunks`
+    /// chunks. Returns the number at which to resume, or `None` when finished. Buffers requeued between calls have
+    /// already been checked.
     pub(crate) fn forget_gone(
         &mut self,
         from: u64,
@@ -154,12 +161,12 @@ impl TailCache {
         None
     }
 
-    /// Whether no more is held than may be.
+    /// Returns true if the cache does not exceed its budget.
     pub(crate) fn is_within_budget(&self) -> bool {
         self.bytes <= self.budget
     }
 
-    /// How many buffers are held.
+    /// Returns the number of cached buffers.
     pub(crate) fn len(&self) -> usize {
         self.held.len()
     }
@@ -185,7 +192,7 @@ impl TailCache {
         }
         held.stay(largest.1);
         if held.memory.is_empty() {
-            // Copies, each in memory of its own: what is left of them is what they take.
+            // Each copy is a separate allocation, so only the remaining ones are charged.
             held.bytes = pinned_bytes;
             return self.hold(held);
         }
@@ -193,7 +200,7 @@ impl TailCache {
             return self.hold(held);
         }
         for place in &mut held.chunks {
-            let log = log_of(place.id).expect("it was just there");
+            let log = log_of(place.id).expect("a pinned chunk's log still exists");
             place.copy = Some(log.borrow_mut().copy_out(place.end_offset));
         }
         self.hold(Held { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });
@@ -216,15 +223,15 @@ mod tests {
 
     const GROUP: usize = 64 << 10;
 
-    /// Logs whose chunks share buffers as those of journal groups do.
+    /// A cache with logs whose chunks share buffers, as they do in commit groups.
     struct Bench {
         cache: TailCache,
         logs: BTreeMap<PartitionId, SharedLog>,
-        /// What tells whether a group's memory is still in use.
+        /// One weak reference per commit group, alive while its buffer is in memory.
         groups: Vec<Weak<()>>,
     }
 
-    /// A buffer that is told of.
+    /// A buffer whose lifetime can be observed.
     struct Watched {
         buffer: Buffer,
         _alive: Arc<()>,
@@ -245,7 +252,7 @@ mod tests {
             Bench { cache: TailCache::new(budget), logs: BTreeMap::new(), groups: Vec::new() }
         }
 
-        /// A group with so many bytes of each of these partitions has become durable.
+        /// Simulates a durable commit group with one chunk for each `(partition, length)` in `parts`.
         fn group(&mut self, parts: &[(i32, usize)]) {
             let alive = Arc::new(());
             self.groups.push(Arc::downgrade(&alive));
@@ -303,10 +310,10 @@ mod tests {
         assert!(bench.groups_in_memory() <= 4);
         let idle = bench.logs[&id(0)].borrow();
         assert_eq!(idle.undrained_bytes(), 100);
-        assert_eq!(idle.pinned_in(&(0..usize::MAX), 1), Some(100), "its record is still there");
+        assert_eq!(idle.pinned_in(&(0..usize::MAX), 1), Some(100), "the idle partition's record is still in its tail");
     }
 
-    /// A partition whose segment cannot be written is copied so with each checkpoint.
+    /// A partition with an unwritable segment is copied forward like this at every checkpoint.
     #[test]
     fn what_is_written_to_a_newer_journal_file_is_counted_once() {
         let mut bench = Bench::new(0);
@@ -330,7 +337,7 @@ mod tests {
             bench.group(&[(0, 100), (1, 60_000)]);
         }
         let read =
-            |partition| bench.logs[&id(partition)].borrow().tail.read(0, 3, usize::MAX, false).expect("it is there");
+            |partition| bench.logs[&id(partition)].borrow().tail.read(0, 3, usize::MAX, false).expect("the records are in the tail");
         let (small, large) = (read(0), read(1));
         assert_eq!((small.len(), small[0].len(), large.len()), (1, 300, 3));
         bench.drained(0);
@@ -354,7 +361,7 @@ mod tests {
         bench.cache.set_budget(2 * GROUP);
         bench.evict(8);
         assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (2, 2 * GROUP));
-        assert!(bench.groups[5].strong_count() > 0, "the newest stays");
+        assert!(bench.groups[5].strong_count() > 0, "the newest buffer is kept");
     }
 
     #[test]
@@ -364,7 +371,7 @@ mod tests {
             bench.group(&[(0, 60_000)]);
             bench.evict(64);
         }
-        assert_eq!(bench.groups_in_memory(), 10, "nothing of it is in a segment");
+        assert_eq!(bench.groups_in_memory(), 10, "undrained buffers are kept");
         bench.drained(0);
         bench.evict(64);
         assert_eq!(bench.groups_in_memory(), 2);
@@ -386,10 +393,10 @@ mod tests {
             });
         }
         let all = 1000 * 20 * PARTS;
-        assert!(looks.get() < all / 20, "{} of {all}", looks.get());
+        assert!(looks.get() < all / 20, "{} of {all} chunks were examined", looks.get());
         (0..PARTS).for_each(|partition| bench.drained(partition));
         bench.evict(64);
-        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (0, 0), "and it goes when it can");
+        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (0, 0), "skipped buffers are evicted once drained");
     }
 
     #[test]
@@ -400,16 +407,16 @@ mod tests {
             bench.drained(1_000);
             bench.evict(usize::MAX);
         }
-        assert_eq!(bench.groups_in_memory(), 0, "their records were copied out");
+        assert_eq!(bench.groups_in_memory(), 0, "the idle partitions' records were copied out");
         assert_eq!(bench.cache.bytes(), 50 * 200);
         let gone = |id: PartitionId| id.partition < 30;
         bench.logs.retain(|id, _| !gone(*id));
         let (mut from, mut slices) = (0, 0);
         while let Some(next) = bench.cache.forget_gone(from, 10, gone) {
-            assert!(next > from, "it goes on");
+            assert!(next > from, "each call makes progress");
             (from, slices) = (next, slices + 1);
         }
-        assert!(slices > 5, "a few at a time: {slices}");
+        assert!(slices > 5, "the work is split over several calls: {slices}");
         assert_eq!(bench.cache.bytes(), 20 * 200);
         assert_eq!(bench.cache.forget_gone(0, usize::MAX, |_| true), None);
         assert_eq!((bench.cache.bytes(), bench.cache.len()), (0, 0));

@@ -1,35 +1,35 @@
-//! How much of a log, and of all logs of a core, is in no segment yet.
+//! Counters of undrained bytes, which are in the journal but not yet in a segment, per log and per core.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Bytes that are in no segment yet, over the logs of a core. Clones share it.
+/// The total bytes of a core's logs that are not yet in a segment. Clones share the counters.
 #[derive(Clone, Default)]
 pub(crate) struct UndrainedTotal(Rc<[Cell<usize>; 3]>);
 
 impl UndrainedTotal {
-    /// All of them.
+    /// Returns the undrained bytes of all logs, including broken ones.
     pub(crate) fn bytes(&self) -> usize {
         self.waiting() + self.broken()
     }
 
-    /// Those that the next drains take away.
+    /// Returns the undrained bytes of logs that can be drained normally.
     pub(crate) fn waiting(&self) -> usize {
         self.0[0].get()
     }
 
-    /// Those of logs whose segment cannot be written.
+    /// Returns the undrained bytes of logs whose segments cannot be written.
     pub(crate) fn broken(&self) -> usize {
         self.0[1].get()
     }
 
-    /// Besides these, those on their way past the journal, which are not durable yet.
+    /// Returns the bytes in journal bypass queues. They are not durable yet and are not included in `bytes`.
     pub(crate) fn direct(&self) -> usize {
         self.0[2].get()
     }
 }
 
-/// A log's bytes that are in no segment yet.
+/// Counts one log's bytes that are not yet in a segment, and keeps the core's total up to date.
 #[derive(Default)]
 pub(super) struct Undrained {
     bytes: usize,
@@ -43,7 +43,7 @@ impl Undrained {
         self.bytes
     }
 
-    /// The segment cannot be written, or can again.
+    /// Sets whether the log's segments are unwritable, and moves its bytes to the matching total.
     pub(super) fn set_broken(&mut self, is_broken: bool) {
         let total = self.total.clone();
         self.count_in(&total, is_broken);
@@ -57,18 +57,18 @@ impl Undrained {
 
     pub(super) fn sub(&mut self, bytes: usize) {
         let total = &self.total.0[usize::from(self.is_broken)];
-        assert!(bytes <= self.bytes && bytes <= total.get(), "what is drained was counted");
+        assert!(bytes <= self.bytes && bytes <= total.get(), "drained bytes must not exceed the undrained count");
         self.bytes -= bytes;
         total.set(total.get() - bytes);
     }
 
-    /// So many bytes are on their way past the journal.
+    /// Sets the size of the log's journal bypass queue, in bytes.
     pub(super) fn set_direct(&mut self, bytes: usize) {
         let total = &self.total.0[2];
         total.set(total.get() - std::mem::replace(&mut self.direct_bytes, bytes) + bytes);
     }
 
-    /// Counts them elsewhere from now on.
+    /// Moves this log's counts from its current total to `total`.
     pub(super) fn count_in(&mut self, total: &UndrainedTotal, is_broken: bool) {
         let (bytes, direct_bytes) = (self.bytes, self.direct_bytes);
         self.sub(bytes);

@@ -1,30 +1,30 @@
 //! An aborted transaction, as the producer state reports it and a segment's transaction index stores it.
 
-/// A transaction that was aborted.
+/// A transaction index entry: the offset range of one aborted transaction in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AbortedTransaction {
-    /// Whose.
+    /// The id of the producer whose transaction was aborted.
     pub producer_id: i64,
-    /// The offset of its first record in the partition.
+    /// The offset of the transaction's first record in the partition.
     pub first_offset: i64,
-    /// The offset of its marker.
+    /// The offset of the abort marker.
     pub last_offset: i64,
-    /// The last stable offset once the marker stands: no transaction that begins before it ends later.
+    /// The last stable offset just after the marker. Every transaction that starts below it has ended by this marker.
     pub last_stable_offset: i64,
 }
 
 impl AbortedTransaction {
-    /// Stands for the producer where nobody can say any more which transactions were aborted.
+    /// The producer id of a placeholder entry, which marks offsets whose transaction outcomes were lost.
     pub(crate) const UNKNOWN: i64 = -1;
 
-    /// Stands for all that were open from `first_offset` on, where the batches before `end_offset` are lost: their markers may
-    /// have been among these.
+    /// Returns a placeholder for all transactions open from `first_offset` onwards, whose markers may have been in lost
+    /// batches below `end_offset`.
     pub(in crate::log) fn unknown(first_offset: i64, end_offset: i64) -> AbortedTransaction {
         let (producer_id, last_offset) = (AbortedTransaction::UNKNOWN, end_offset - 1);
         AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset: first_offset }
     }
 
-    /// Whether it stands for transactions that are not known any more.
+    /// Returns true if this entry is a placeholder for transactions whose outcome was lost.
     pub(crate) fn is_unknown(&self) -> bool {
         self.producer_id == AbortedTransaction::UNKNOWN
     }

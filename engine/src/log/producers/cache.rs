@@ -1,10 +1,11 @@
-//! Which producers a core remembers: those that were used last, as many as there is memory for.
+//! A per-core memory limit on producer state, with expiry and LRU eviction.
 //!
-//! All partitions of a core share it, for all that they remember of producers: what they have appended, that they may open
-//! a transaction, that they were refused. Kafka forgets a producer that was silent for `producer.id.expiration.ms`; so does
-//! this, and before that time only when the memory is spent: then who was silent longest goes first. It is a list in the
-//! order of the last use, so that neither takes a search. Invariant: a producer that must not be forgotten is not in
-//! the list, only counted.
+//! All partitions of a core share the limit. It covers producers' appended batches, their permission to open a
+//! transaction, and their rejected appends. As in Kafka, a producer expires after being idle for
+//! `producer.id.expiration.ms`. It is evicted earlier only when memory is full, least recently used first. A linked
+//! list in order of last use makes both operations constant time.
+//!
+//! Invariant: a pinned producer, which must not be evicted, is counted but is not linked into the list.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -14,7 +15,8 @@ use crate::accounts::{Accounts, Class, Reservation};
 use crate::io::{Instant, Io};
 use crate::limits::PRODUCER_BYTES;
 
-/// What a core remembers of producers. Clones share it; the default is of a log by itself, and without bounds.
+/// Tracks the memory and LRU order of a core's producer state. Clones share the state. The default value has no limit
+/// and is for a standalone log.
 #[derive(Clone, Default)]
 pub(crate) struct ProducerMemory(Rc<Inner>);
 
@@ -22,7 +24,7 @@ pub(crate) struct ProducerMemory(Rc<Inner>);
 struct Inner {
     core: Option<OfCore>,
     order: RefCell<Order>,
-    /// Producers that must not be forgotten.
+    /// The number of producers that must not be evicted.
     pinned: Cell<usize>,
 }
 
@@ -32,25 +34,26 @@ struct OfCore {
     held: RefCell<Reservation>,
 }
 
-/// Where a producer stands in the order.
+/// A handle to a producer's entry in the LRU list.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place(u32);
 
-/// What remembers producers, each at a place.
+/// A holder of per-producer state from which `ProducerMemory` can evict producers.
 pub(crate) trait Remembers {
-    /// Forgets a producer; gives its place and the bytes that it took. It is not told to the memory, which asks.
+    /// Removes a producer's state and returns its LRU handle and size in bytes. Must not report the removal to
+    /// `ProducerMemory`, which is the caller.
     fn forget(&self, producer_id: i64) -> (Place, usize);
 }
 
 impl ProducerMemory {
-    /// That of a core, which takes it from its account for producers.
+    /// Creates a core's tracker, limited by the `Producers` class of its memory budget.
     pub(crate) fn new(io: Io, accounts: &Accounts) -> ProducerMemory {
         let limit = accounts.limit(Class::Producers);
         let core = OfCore { io, limit, held: RefCell::new(accounts.nothing(Class::Producers)) };
         ProducerMemory(Rc::new(Inner { core: Some(core), ..Inner::default() }))
     }
 
-    /// A producer is known from now on, that takes so many bytes.
+    /// Registers a producer whose state takes `bytes` in `owner`. A `pinned` producer is not evicted.
     pub(crate) fn enter<R: Remembers + 'static>(
         &self,
         of: &Rc<R>,
@@ -65,22 +68,24 @@ impl ProducerMemory {
         place
     }
 
-    /// A producer has been used, and takes `after` bytes instead of `before`.
+    /// Marks a producer as most recently used, and changes its size from `before` to `after` bytes.
     pub(crate) fn used(&self, place: Place, pinned: bool, before: usize, after: usize) {
         self.resize(before, after);
         self.take(place);
         self.put(place, pinned);
     }
 
-    /// A producer that took so many bytes is forgotten.
+    /// Unregisters a producer and releases its `bytes`.
     pub(crate) fn leave(&self, place: Place, bytes: usize) {
         self.resize(bytes, 0);
         self.take(place);
         self.0.order.borrow_mut().remove(place);
     }
 
-    /// Forgets who was used least recently, as long as there are too many. A follower cannot refuse what its leaders have
-    /// pinned, and keeps a quarter of the memory for others beside that: else it would take each repeated batch for a new one.
+    /// Evicts least recently used producers while memory use exceeds the limit.
+    ///
+    /// A follower cannot reject the producers that its leaders have pinned. It keeps a quarter of the limit for
+    /// unpinned producers on top of those, because otherwise it could not recognize any retried batch as a duplicate.
     pub(crate) fn keep_to_bound(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
@@ -91,7 +96,7 @@ impl ProducerMemory {
         while core.held.borrow().bytes() > core.limit && self.0.order.borrow().len() > least && self.forget_oldest() {}
     }
 
-    /// Forgets at most `most` of those that were silent for `expiration`; whether there may be more of them.
+    /// Removes up to `max_count` producers that have been idle for `expiration`. Returns true if more may be due.
     pub(crate) fn forget_silent(&self, expiration: Duration, most: usize) -> bool {
         let is_due = || {
             let used = self.0.order.borrow().oldest().map(|oldest| oldest.used);
@@ -100,7 +105,8 @@ impl ProducerMemory {
         (0..most).all(|_| is_due() && self.forget_oldest())
     }
 
-    /// Whether one more producer that must not be forgotten would be too many: half of the memory is for such.
+    /// Returns true if pinning another producer would exceed the share for pinned producers, which is half of the
+    /// limit.
     pub(crate) fn is_full_of_pinned(&self) -> bool {
         self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
     }
@@ -108,13 +114,13 @@ impl ProducerMemory {
     fn forget_oldest(&self) -> bool {
         let oldest = self.0.order.borrow().oldest().map(|oldest| (oldest.of.clone(), oldest.producer_id));
         let Some((of, producer_id)) = oldest else { return false };
-        let of = of.and_then(|of| of.upgrade()).expect("a log takes its producers along");
+        let of = of.and_then(|of| of.upgrade()).expect("a log unregisters its producers when it is dropped");
         let (place, bytes) = of.forget(producer_id);
         self.leave(place, bytes);
         true
     }
 
-    /// Takes a producer from where it stands.
+    /// Removes a producer from the LRU list or, if it is pinned, from the pinned count.
     fn take(&self, place: Place) {
         if !self.0.order.borrow_mut().unlink(place) {
             self.0.pinned.set(self.0.pinned.get() - 1);
@@ -131,7 +137,7 @@ impl ProducerMemory {
     fn resize(&self, before: usize, after: usize) {
         if let Some(core) = self.0.core.as_ref().filter(|_| before != after) {
             let mut held = core.held.borrow_mut();
-            let bytes = held.bytes().checked_sub(before).expect("what is given back was taken") + after;
+            let bytes = held.bytes().checked_sub(before).expect("released producer memory was reserved earlier") + after;
             held.hold(bytes);
         }
     }
@@ -141,7 +147,7 @@ impl ProducerMemory {
     }
 }
 
-/// A list in the order of the last use, by places in a vector.
+/// A doubly linked list in order of last use, stored in a vector.
 struct Order {
     entries: Vec<Entry>,
     free: Vec<Place>,
@@ -150,7 +156,7 @@ struct Order {
 }
 
 struct Entry {
-    /// Who remembers it; nobody at a free place.
+    /// The holder of the producer's state; `None` for a free entry.
     of: Option<Weak<dyn Remembers>>,
     producer_id: i64,
     used: Instant,
@@ -159,7 +165,7 @@ struct Entry {
     is_linked: bool,
 }
 
-/// Before the oldest and after the newest.
+/// The null link at both ends of the list.
 const NOWHERE: Place = Place(u32::MAX);
 
 impl Default for Order {
@@ -173,7 +179,7 @@ impl Order {
         &mut self.entries[place.0 as usize]
     }
 
-    /// Pinned ones too.
+    /// Returns the number of registered producers, including pinned ones.
     fn len(&self) -> usize {
         self.entries.len() - self.free.len()
     }
@@ -211,7 +217,7 @@ impl Order {
         (entry.used, entry.older, entry.newer, entry.is_linked) = (used, older, NOWHERE, true);
     }
 
-    /// Whether it was in the list.
+    /// Unlinks an entry. Returns false if it was not linked.
     fn unlink(&mut self, place: Place) -> bool {
         let entry = self.at(place);
         let (older, newer, was_linked) = (entry.older, entry.newer, std::mem::take(&mut entry.is_linked));

@@ -1,7 +1,7 @@
-//! Producers as a checkpoint keeps them: all of a partition's, or those that have changed.
+//! Producer state as stored in checkpoints: either all of a partition's producers or only those that changed.
 //!
-//! A producer's state is shared between the log, which goes on, and the checkpoint that is being made of it. It knows
-//! neither sequences nor fences: see [`super::state`].
+//! Each producer's state is reference-counted, so that the live log and a checkpoint being written can share it.
+//! Sequence validation and fencing are in [`super::producer_state`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,38 +13,38 @@ use crate::limits::BATCHES_PER_PRODUCER;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::EndTransactionMarker;
 
-/// One batch of a producer, as it stands in the log.
+/// The sequences and offsets of one appended batch, kept to detect duplicates.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ProducerBatch {
-    /// The sequence of its first record; −1 if a coordinator wrote it for the producer.
+    /// The sequence number of the first record; -1 if a coordinator wrote the batch on the producer's behalf.
     pub first_sequence: i32,
-    /// The sequence of its last record; they wrap from 2³¹−1 to 0.
+    /// The sequence number of the last record. Sequences wrap from `i32::MAX` to 0.
     pub last_sequence: i32,
-    /// The offset of its first record.
+    /// The offset of the batch's first record.
     pub base_offset: i64,
-    /// The offset of its last record.
+    /// The offset of the batch's last record.
     pub last_offset: i64,
-    /// Its greatest timestamp, in milliseconds.
+    /// The batch's largest timestamp, in milliseconds.
     pub timestamp: i64,
 }
 
-/// What is known of a producer at one offset of a log.
+/// The state of one producer as of a given log offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Producer {
     pub(super) epoch: i16,
-    /// The coordinator's epoch in the last marker, −1 before the first.
+    /// The coordinator epoch of the last transaction marker; -1 if there was none.
     pub(super) coordinator_epoch: i32,
-    /// Where its open transaction begins.
+    /// The first offset of the producer's open transaction, if any.
     pub(super) open_since: Option<i64>,
-    /// The offset of its newest batch or marker.
+    /// The last offset of the producer's latest batch or marker.
     pub(super) last_offset: i64,
-    /// The timestamp of its newest batch or marker, in milliseconds.
+    /// The timestamp of the producer's latest batch or marker, in milliseconds.
     pub(super) last_timestamp: i64,
-    /// Of the present epoch. None if a marker alone has brought that epoch.
+    /// The latest batches of the current epoch. Empty if only a marker has been written in that epoch.
     batches: LastBatches,
 }
 
-/// Batches in their order, in place: one allocation for each producer.
+/// A producer's latest batches, oldest first. Stored inline so that a producer needs only one allocation.
 #[derive(Debug, Default, Clone)]
 struct LastBatches {
     held: [ProducerBatch; BATCHES_PER_PRODUCER],
@@ -86,7 +86,7 @@ impl Producer {
         }
     }
 
-    /// Its last batches, oldest first.
+    /// Returns the producer's latest batches, oldest first.
     pub(super) fn batches(&self) -> &[ProducerBatch] {
         self.batches.all()
     }
@@ -107,7 +107,7 @@ impl Producer {
         }
     }
 
-    /// Gives where the transaction began that the marker ends, if one was open.
+    /// Applies a transaction marker. Returns the first offset of the transaction that it ends, if one was open.
     pub(super) fn note_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<i64> {
         self.enter_epoch(marker.producer_epoch);
         self.coordinator_epoch = marker.coordinator_epoch;
@@ -116,7 +116,7 @@ impl Producer {
         self.open_since.take()
     }
 
-    /// As DescribeProducers tells it.
+    /// Returns the producer's state as reported by DescribeProducers.
     pub(super) fn told(&self, producer_id: i64) -> ActiveProducer {
         ActiveProducer {
             producer_id,
@@ -171,18 +171,18 @@ impl Producer {
     }
 }
 
-/// What a checkpoint says of a partition's producers.
+/// A partition's producer state in a checkpoint frame: a full snapshot, or the changes since the previous frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProducerChanges {
-    /// Whether there are no others.
+    /// True if `known` is a full snapshot instead of a set of changes.
     whole: bool,
-    /// The producers that are known no more, but for those among `known`.
+    /// The ids of producers removed since the previous frame. An id that is also in `known` was added again.
     forgotten: Vec<i64>,
     known: BTreeMap<i64, Arc<Producer>>,
 }
 
 impl Default for ProducerChanges {
-    /// That there is none.
+    /// Returns a full snapshot without producers.
     fn default() -> ProducerChanges {
         ProducerChanges::new(true, Vec::new())
     }
@@ -197,7 +197,7 @@ impl ProducerChanges {
         self.known.insert(producer_id, producer);
     }
 
-    /// Those that are known, as DescribeProducers tells them.
+    /// Iterates over the producers as reported by DescribeProducers.
     pub(crate) fn told(&self) -> impl Iterator<Item = ActiveProducer> {
         self.known.iter().map(|(id, producer)| producer.told(*id))
     }
@@ -210,7 +210,7 @@ impl ProducerChanges {
         self.known
     }
 
-    /// Adds what a later frame says.
+    /// Applies the snapshot or changes from a `later` checkpoint frame.
     pub(in crate::log) fn update(&mut self, later: ProducerChanges) {
         if later.whole {
             *self = later;
@@ -238,7 +238,7 @@ impl ProducerChanges {
         ProducerChanges { forgotten, ..ProducerChanges::new(whole, Vec::new()) }.with_known(bytes)
     }
 
-    /// As frames up to version 3 have them: always all.
+    /// Decodes the format of checkpoint versions up to 3, which is always a full snapshot.
     pub(in crate::log) fn decode_all(bytes: &mut &[u8]) -> Option<ProducerChanges> {
         ProducerChanges::default().with_known(bytes)
     }
@@ -269,7 +269,7 @@ mod tests {
     fn later_frames_add_to_what_is_known() {
         let mut said = changes(true, &[], &[(1, 0), (2, 0), (3, 0)]);
         said.update(changes(false, &[2, 3], &[(1, 5), (3, 1)]));
-        assert_eq!(said, changes(true, &[], &[(1, 5), (3, 1)]), "who came back is known");
+        assert_eq!(said, changes(true, &[], &[(1, 5), (3, 1)]), "a producer that was removed and added again is present");
         said.update(changes(true, &[], &[(9, 0)]));
         assert_eq!(said, changes(true, &[], &[(9, 0)]));
     }

@@ -1,13 +1,18 @@
-//! What a partition remembers of its producers: the last five batches of each, and its open transaction.
+//! A partition's producer state: each producer's last five batches and its open transaction.
 //!
-//! Kafka's rules (ProducerAppendInfo, ProducerStateEntry): the same batch again is answered as its original,
-//! a gap or an older duplicate is out of order, an older epoch is fenced, an unknown producer is accepted. A
-//! transaction opens with its first batch and ends with a marker. Unlike with Kafka, no batch repeats one of a transaction that has
-//! ended. Unlike Kafka's snapshot, which keeps the
-//! last batch alone, all five survive a restart. What is known follows from the batches in the log alone, and what is
-//! forgotten is for [`super::cache`] to say. Each producer is known as of the log end, and, as long as that
-//! differs, as of the drained end, which is what a checkpoint needs. Invariant: a producer is not forgotten as long as a
-//! replay from the drained end could need it to tell which records were aborted.
+//! Follows Kafka's rules (`ProducerAppendInfo`, `ProducerStateEntry`): a retried batch gets the original's result, a
+//! sequence gap or an older duplicate is out of order, an older epoch is fenced, and an unknown producer is accepted. A
+//! transaction opens with its first batch and ends with a marker.
+//!
+//! There are two differences from Kafka. A batch is never treated as a duplicate of one in a transaction that has
+//! ended. All five batches survive a restart, whereas Kafka's snapshot keeps only the last.
+//!
+//! The state is derived solely from the log's batches; [`super::producer_memory`] decides what to evict. Each producer
+//! is tracked as of the log end and, while that differs, as of the drained end, which is the state that checkpoints
+//! store.
+//!
+//! Invariant: a producer is not evicted while a replay from the drained end could need it to determine which records
+//! were aborted.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,74 +28,74 @@ use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, NO_SEQUENCE};
 use crate::record::control::{EndTransactionMarker, parse_marker};
 
-/// A batch with a producer id (≥ 0) that asks to be appended.
+/// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Incoming {
-    /// The producer.
+    /// The producer id; never negative.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub epoch: i16,
-    /// The sequence of the first record; −1 if a coordinator writes for the producer, which has no numbering.
+    /// The sequence number of the first record; -1 if a coordinator writes the batch on the producer's behalf.
     pub first_sequence: i32,
-    /// That of the last record.
+    /// The sequence number of the last record.
     pub last_sequence: i32,
-    /// Whether it belongs to a transaction.
+    /// True if the batch is part of a transaction.
     pub transactional: bool,
 }
 
-/// What to do with a batch of an idempotent producer.
+/// The result of validating a batch's producer epoch and sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SequenceCheck {
-    /// It is the next one.
+    /// The batch is in sequence and should be appended.
     Append,
-    /// It is in the log already, as this batch.
+    /// The batch is a retry of this batch, which is already in the log.
     Duplicate(ProducerBatch),
-    /// It is refused with this error.
+    /// The batch must be rejected with this error code.
     Reject(ErrorCode),
 }
 
-/// A transaction that a marker has ended.
+/// A transaction that has been ended by a commit or abort marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ended {
-    /// The offset of its first record.
+    /// The offset of the transaction's first record.
     pub first_offset: i64,
-    /// The offset of its marker.
+    /// The offset of the commit or abort marker.
     pub marker_offset: i64,
-    /// Its entry in the transaction index, if it was aborted.
+    /// The transaction index entry if the transaction was aborted; `None` if it was committed.
     pub aborted: Option<AbortedTransaction>,
 }
 
-/// A producer as DescribeProducers tells it.
+/// A producer's state in one partition, as reported by DescribeProducers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActiveProducer {
-    /// Its id.
+    /// The producer id.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The latest producer epoch seen in the partition.
     pub epoch: i16,
-    /// The sequence of its last record, −1 for none.
+    /// The sequence number of the producer's last record in this epoch; -1 if there is none.
     pub last_sequence: i32,
-    /// The timestamp of its last batch or marker, in milliseconds.
+    /// The timestamp of the producer's last batch or marker, in milliseconds.
     pub last_timestamp: i64,
-    /// The coordinator's epoch in the last marker, −1 for none.
+    /// The coordinator epoch of the last transaction marker; -1 if there was none.
     pub coordinator_epoch: i32,
-    /// Where its open transaction begins, −1 for none.
+    /// The first offset of the producer's open transaction; -1 if there is none.
     pub open_since: i64,
 }
 
-/// The producers of a partition.
+/// The idempotence and transaction state of all producers of one partition.
 #[derive(Default)]
 pub(crate) struct ProducerStates {
     states: Rc<RefCell<States>>,
     memory: ProducerMemory,
 }
 
-/// What is known of them.
+/// A partition's producer table, shared with `ProducerMemory` for eviction.
 #[derive(Default)]
 struct States {
     slots: BTreeMap<i64, Slot>,
-    /// Who has a transaction open, by its first offset. Follows from `slots`.
+    /// Maps the first offset of each open transaction to its producer id. Derived from `slots`.
     open: BTreeMap<i64, i64>,
-    /// Who has been forgotten and is in the checkpoint.
+    /// The ids of removed producers that the checkpoint still contains.
     forgotten: Vec<i64>,
 }
 
@@ -101,17 +106,18 @@ impl Remembers for RefCell<States> {
 }
 
 struct Slot {
-    /// As of the log end.
+    /// The producer's state as of the log end.
     newest: Arc<Producer>,
-    /// As of the drained end: the same, once all that it has appended is in a segment. `None` if nothing is.
+    /// The producer's state as of the drained end. Shared with `newest` once all its batches are drained; `None` if
+    /// none is.
     drained: Option<Arc<Producer>>,
-    /// The marker that aborted its last transaction, as long as that is in no segment.
+    /// The offset of the producer's latest abort marker, until that marker is drained.
     aborted_at: Option<i64>,
     saved: Saved,
     place: Place,
 }
 
-/// Whether the checkpoint has a producer as of the drained end.
+/// Whether the checkpoint holds a producer's state as of the drained end.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Saved {
     Never,
@@ -120,9 +126,10 @@ enum Saved {
 }
 
 impl Slot {
-    /// Whether it must not be forgotten: neither as of the log end nor as the checkpoint has it, from which a replay
-    /// goes on to the transaction's marker. Of a transaction that is in no segment yet the next drain may bring the records
-    /// there, and not the marker.
+    /// Returns true if the producer must not be evicted.
+    ///
+    /// That is the case while it has an open transaction at the log end, or at the drained end, where replay starts. It
+    /// also holds while an abort marker is undrained, because the next drain may write the records without the marker.
     fn is_pinned(&self) -> bool {
         let is_open = |producer: &Arc<Producer>| producer.open_since.is_some();
         is_open(&self.newest) || self.drained.as_ref().is_some_and(is_open) || self.aborted_at.is_some()
@@ -135,10 +142,10 @@ impl Slot {
 }
 
 impl States {
-    /// Forgets a producer, which has no transaction open; gives its place and the bytes that it took.
+    /// Removes an unpinned producer. Returns its LRU handle and its size in bytes.
     fn forget(&mut self, producer_id: i64) -> (Place, usize) {
-        let slot = self.slots.remove(&producer_id).expect("who is forgotten was known");
-        assert!(!slot.is_pinned(), "a producer with an open transaction is not forgotten");
+        let slot = self.slots.remove(&producer_id).expect("an evicted producer is in the producer table");
+        assert!(!slot.is_pinned(), "a producer with an open transaction must not be evicted");
         if slot.saved != Saved::Never {
             self.forgotten.push(producer_id);
         }
@@ -150,7 +157,7 @@ impl States {
     }
 
     fn note_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
-        let slot = self.slots.get_mut(&batch.producer_id()).expect("it has a slot");
+        let slot = self.slots.get_mut(&batch.producer_id()).expect("the batch's producer is registered");
         let producer = Arc::make_mut(&mut slot.newest);
         let was_open = producer.open_since.is_some();
         producer.note_batch(batch, base_offset);
@@ -160,13 +167,13 @@ impl States {
     }
 
     fn note_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<Ended> {
-        let slot = self.slots.get_mut(&marker.producer_id).expect("it has a slot");
+        let slot = self.slots.get_mut(&marker.producer_id).expect("the marker's producer is registered");
         let first_offset = Arc::make_mut(&mut slot.newest).note_marker(marker, offset, timestamp)?;
         self.open.remove(&first_offset);
         let last_stable_offset = self.first_open_offset().unwrap_or(offset + 1);
         let producer_id = marker.producer_id;
         if !marker.committed {
-            self.slots.get_mut(&producer_id).expect("it has a slot").aborted_at = Some(offset);
+            self.slots.get_mut(&producer_id).expect("the marker's producer is registered").aborted_at = Some(offset);
         }
         let entry = AbortedTransaction { producer_id, first_offset, last_offset: offset, last_stable_offset };
         Some(Ended { first_offset, marker_offset: offset, aborted: (!marker.committed).then_some(entry) })
@@ -182,7 +189,7 @@ fn next_sequence(last: i32) -> i32 {
 }
 
 impl ProducerStates {
-    /// Those that a checkpoint and its later frames say.
+    /// Restores the producer state loaded from a checkpoint.
     pub(in crate::log) fn restore(saved: ProducerChanges) -> ProducerStates {
         let states = ProducerStates::default();
         for (id, producer) in saved.into_known() {
@@ -191,7 +198,7 @@ impl ProducerStates {
         states
     }
 
-    /// They are as they were at an earlier end of the log: these, and no others.
+    /// Replaces all producer state with `known`, the state at an earlier log end. Used by truncation.
     pub(in crate::log) fn go_back(&mut self, known: ProducerChanges) {
         if planted!(CutKeepsProducers) {
             return;
@@ -210,7 +217,7 @@ impl ProducerStates {
         self.memory.keep_to_bound();
     }
 
-    /// All that are known as of the drained end.
+    /// Returns a full snapshot of the producer state as of the drained end.
     pub(in crate::log) fn at_drained_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         for (id, slot) in &self.states.borrow().slots {
@@ -219,14 +226,14 @@ impl ProducerStates {
         known
     }
 
-    /// All that are known as of the log end.
+    /// Returns a full snapshot of the producer state as of the log end.
     pub(in crate::log) fn at_log_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         self.states.borrow().slots.iter().for_each(|(id, slot)| known.add(*id, slot.newest.clone()));
         known
     }
 
-    /// From now on they are remembered in `memory`, as long as there is room.
+    /// Moves the accounting of all producers to `memory`, evicting producers if it is over its limit.
     pub(in crate::log) fn count_in(&mut self, memory: &ProducerMemory) {
         for slot in self.states.borrow().slots.values() {
             self.memory.leave(slot.place, slot.bytes());
@@ -238,7 +245,7 @@ impl ProducerStates {
         memory.keep_to_bound();
     }
 
-    /// What its partition remembers of producers besides is remembered there too.
+    /// Returns the memory that this state is charged to. The partition's other per-producer state uses it too.
     pub(crate) fn memory(&self) -> &ProducerMemory {
         &self.memory
     }
@@ -254,7 +261,7 @@ impl ProducerStates {
         states.slots.insert(id, slot);
     }
 
-    /// Judges a batch before it is appended.
+    /// Validates a batch's epoch, sequence numbers and transaction state before it is appended.
     pub(crate) fn check(&self, batch: &Incoming) -> SequenceCheck {
         let states = self.states.borrow();
         let Some(producer) = states.newest(batch.producer_id) else { return SequenceCheck::Append };
@@ -268,7 +275,8 @@ impl ProducerStates {
         if let Some(original) =
             producer.batches().iter().find(same).filter(|_| numbered && batch.epoch == producer.epoch)
         {
-            // librdkafka numbers anew what it has given up at an abort, also if that was stored: these are other records.
+            // After an abort, librdkafka reuses the sequences of batches it abandoned, even if they were stored. These
+            // are different records.
             let has_ended = batch.transactional && producer.open_since.is_none_or(|open| original.base_offset < open);
             if planted!(RepeatsEndedTransaction) {
                 return SequenceCheck::Duplicate(*original);
@@ -279,7 +287,7 @@ impl ProducerStates {
             };
         }
         let last = producer.batches().last().filter(|_| batch.epoch == producer.epoch);
-        // A producer that is known, but not in this epoch, begins at 0.
+        // A known producer must start each new epoch at sequence 0.
         if numbered && batch.first_sequence != last.map_or(0, |last| next_sequence(last.last_sequence)) {
             return SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber);
         }
@@ -289,8 +297,9 @@ impl ProducerStates {
         SequenceCheck::Append
     }
 
-    /// Judges a marker before it is appended. If `bumped`, the coordinator raised the epoch for it (KIP-890):
-    /// one that is no newer than the open transaction's data belongs to an earlier transaction.
+    /// Validates a transaction marker before it is appended. `bumped` means that the coordinator raised the producer
+    /// epoch for this marker (KIP-890); a marker with the open transaction's own epoch then belongs to an earlier
+    /// transaction.
     ///
     /// # Errors
     /// INVALID_PRODUCER_EPOCH or TRANSACTION_COORDINATOR_FENCED.
@@ -311,41 +320,41 @@ impl ProducerStates {
         Ok(())
     }
 
-    /// Whether the producer has a transaction open in this epoch.
+    /// Returns true if the producer has an open transaction in `epoch`.
     pub(crate) fn has_open_transaction(&self, producer_id: i64, epoch: i16) -> bool {
         let states = self.states.borrow();
         states.newest(producer_id).is_some_and(|producer| producer.open_since.is_some() && producer.epoch == epoch)
     }
 
-    /// Whether somebody is remembered only because the end of his transaction is in no segment yet.
+    /// Returns true if some producer is pinned only because its transaction marker has not been drained yet.
     pub(in crate::log) fn holds_ended(&self) -> bool {
         self.states.borrow().slots.values().any(|slot| slot.is_pinned() && slot.newest.open_since.is_none())
     }
 
-    /// Whether anything is known of the producer.
+    /// Returns true if the partition has state for `producer_id`.
     pub(crate) fn knows(&self, producer_id: i64) -> bool {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
-    /// Whether so many producers of the core cannot be forgotten that no other is to open its first transaction here.
+    /// Returns true if the core has so many pinned producers that no new producer may open a transaction here.
     pub(crate) fn is_full_of_transactions(&self) -> bool {
         self.memory.is_full_of_pinned()
     }
 
-    /// The first offset of the transaction that was opened first, of those that are open.
+    /// Returns the first offset of the oldest open transaction, if any.
     pub(crate) fn first_open_offset(&self) -> Option<i64> {
         self.states.borrow().first_open_offset()
     }
 
-    /// The same, of those that have a batch at or above `offset`.
+    /// Returns the first offset of the oldest open transaction that has a record at or above `offset`.
     pub(in crate::log) fn first_open_offset_beyond(&self, offset: i64) -> Option<i64> {
         let states = self.states.borrow();
         let reaches = |(first, id): &(&i64, &i64)| **first >= offset || states.slots[*id].newest.last_offset >= offset;
         states.open.iter().find(reaches).map(|(first, _)| *first)
     }
 
-    /// Remembers a batch that stands at `base_offset`; one without a producer id leaves no trace. Gives the
-    /// transaction that it ends, if it is a marker of one that is open.
+    /// Updates the state for a batch appended at `base_offset`. Batches without a producer id are ignored. If the batch
+    /// is a marker that ends an open transaction, returns that transaction.
     pub(crate) fn note(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<Ended> {
         let Said { producer_id, epoch, marker } = Said::by(batch)?;
         if !self.knows(producer_id) {
@@ -362,14 +371,15 @@ impl ProducerStates {
         ended
     }
 
-    /// A batch that has been noted is in a segment. Of who has been forgotten meanwhile nothing is remembered.
+    /// Updates the state as of the drained end for a batch that has been written to a segment. Ignores producers that
+    /// were evicted since the append.
     pub(in crate::log) fn note_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let Some(Said { producer_id, epoch, marker }) = Said::by(batch) else { return };
         if !self.knows(producer_id) {
             return;
         }
         self.with_slot(producer_id, |states| {
-            let slot = states.slots.get_mut(&producer_id).expect("it is known");
+            let slot = states.slots.get_mut(&producer_id).expect("the drained batch's producer is registered");
             slot.aborted_at = slot.aborted_at.filter(|marker| *marker > base_offset);
             if slot.saved == Saved::Current {
                 slot.saved = Saved::Outdated;
@@ -387,7 +397,7 @@ impl ProducerStates {
         self.memory.keep_to_bound();
     }
 
-    /// Does `act`, which uses that producer, and counts what it comes to.
+    /// Runs `act`, then updates the producer's LRU position, pinning and memory charge.
     fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut States) -> T) -> T {
         let mut states = self.states.borrow_mut();
         let before = states.slots.get(&producer_id).map_or(0, Slot::bytes);
@@ -397,7 +407,7 @@ impl ProducerStates {
         result
     }
 
-    /// Forgets the producer, if it is known and has no transaction open.
+    /// Removes the producer's state unless a transaction pins it.
     pub(in crate::log) fn forget_unless_open(&mut self, producer_id: i64) {
         let mut states = self.states.borrow_mut();
         if states.slots.get(&producer_id).is_some_and(|slot| !slot.is_pinned()) {
@@ -406,8 +416,8 @@ impl ProducerStates {
         }
     }
 
-    /// What has changed as of the drained end since this was last asked, or all that is known. It must get into the
-    /// checkpoint, or the next one must ask for all.
+    /// Returns the producer state as of the drained end: everything if `all_producers` is set, otherwise the changes
+    /// since the last call. If the result does not reach a checkpoint, the next call must request everything.
     pub(in crate::log) fn changes(&mut self, whole: bool) -> ProducerChanges {
         let states = &mut *self.states.borrow_mut();
         let forgotten = std::mem::take(&mut states.forgotten);
@@ -429,18 +439,19 @@ impl ProducerStates {
         changes
     }
 
-    /// Whether the checkpoint names somebody who has been forgotten.
+    /// Returns true if the checkpoint still contains a producer that has since been removed.
     pub(in crate::log) fn has_forgotten(&self) -> bool {
         !self.states.borrow().forgotten.is_empty()
     }
 
-    /// How many producers are remembered.
+    /// Returns the number of tracked producers.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.states.borrow().slots.len()
     }
 
-    /// Whether the batch is the last of a producer that is known: replicas learn of its sequence or epoch from it.
+    /// Returns true if `batch` is the latest batch of a tracked producer. Replicas need that batch to learn the
+    /// producer's sequence and epoch.
     pub(in crate::log) fn is_last(&self, batch: &BatchView<'_>) -> bool {
         let states = self.states.borrow();
         let Some(producer) = states.newest(batch.producer_id()) else { return false };
@@ -450,7 +461,7 @@ impl ProducerStates {
         }
     }
 
-    /// All of them, by id.
+    /// Returns all tracked producers, sorted by producer id.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
         self.states.borrow().slots.iter().map(|(id, slot)| slot.newest.told(*id)).collect()
     }
@@ -462,7 +473,7 @@ impl Drop for ProducerStates {
     }
 }
 
-/// Of whom a batch says something.
+/// The producer that a batch belongs to, and the transaction marker if the batch is one.
 struct Said {
     producer_id: i64,
     epoch: i16,
@@ -470,7 +481,7 @@ struct Said {
 }
 
 impl Said {
-    /// `None` if it says nothing of producers, as control records of other types do not.
+    /// Returns `None` for a batch without a producer id, and for control batches other than transaction markers.
     fn by(batch: &BatchView<'_>) -> Option<Said> {
         let (producer_id, epoch) = (batch.producer_id(), batch.producer_epoch());
         let is_control = batch.attributes().is_control();

@@ -1,11 +1,14 @@
-//! The checkpoint of a journal: how far each partition is in its segments, and from which file a replay starts.
+//! Journal checkpoints: how much of each partition is in its segments, and the journal file at which replay starts.
 //!
-//! Two files with the same frames, so that one damaged block loses nothing: a *generation* begins with a
-//! frame that holds every partition and goes on with frames that hold those that changed. Frames are
-//! chained by checksum and carry generation and index. A generation gets its name when its first frame is durable in
-//! both files: one that has a name and is whole in neither is damaged, whereas a start that did not come so far
-//! leaves nothing but `.new`. Invariant: a frame is written only after everything that it claims is flushed, and
-//! journal files are given up only after the frame is durable in both files.
+//! A checkpoint *generation* is a pair of files (mirrors) with identical frames, so one corrupt block loses nothing.
+//! The first frame is a snapshot of every partition; later frames hold only the partitions that changed. Each frame
+//! carries its generation, its index and the checksum of the previous frame.
+//!
+//! The files have the suffix `.new` until the first frame is durable in both. An interrupted startup therefore leaves
+//! only `.new` files, and a renamed generation that is valid in neither mirror is corrupt.
+//!
+//! Invariants: a frame is written only after all data that it describes is flushed. Journal files are released only
+//! after the frame is durable in both mirrors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,61 +25,67 @@ use crate::log::PartitionId;
 use crate::protocol::Uuid;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
-/// 2: open transactions, coordinator epochs and counts of aborted transactions came in. 3: the checksum begins with the
-/// name of the directory, so that a misdirected write gives no journal the checkpoint of another. 4: a frame of changes
-/// holds only those producers that have changed. 5: a segment knows when its newest batch was received and
-/// what compaction has done to it, and a log how far that has come. 6: how often a log's end was cut off, and where the
-/// producers are noted that it knew where a segment begins. 7: a replica's high watermark.
+/// The newest checkpoint format version. Changes by version:
+///
+/// - 2: open transactions, coordinator epochs and counts of aborted transactions.
+/// - 3: the checksum covers the directory name, so a misdirected write cannot give one journal the checkpoint of
+///   another.
+/// - 4: incremental frames hold only the producers that changed.
+/// - 5: receive time of each segment's newest batch; compaction state of segments and logs.
+/// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
+/// - 7: a replica's high watermark.
 const VERSION: u16 = 7;
-/// That of a frame without any: a broker that is alone writes what it has before.
+/// The version of a frame that holds no high watermark, so that a single-node broker keeps writing the older format.
 const LONE_VERSION: u16 = 6;
 /// The oldest version that is still read.
 const OLDEST_VERSION: u16 = 3;
-/// A frame's flag: [`ReplayStart::is_end`].
+/// Frame header flag that encodes [`ReplayStart::is_end`].
 const IS_END: u16 = 1;
 const HEADER_BYTES: usize = 40;
-/// The header up to its checksum.
+/// Length of the header part that precedes the checksum and is covered by it.
 const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 8;
-/// A generation is written anew when its changes outgrow it by this.
+/// A new generation starts once the file exceeds three times the size of its snapshot plus this many bytes.
 const SLACK_BYTES: u64 = 1 << 20;
 
 /// Where the replay of a journal starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplayStart {
-    /// The id of the journal that it is of.
+    /// The id of the journal that this checkpoint belongs to.
     pub journal: [u8; 16],
-    /// The first file that is still needed.
+    /// Sequence number of the first journal file that must be replayed.
     pub file_sequence: u64,
-    /// The last group known when the checkpoint was made: numbering never goes back behind it.
+    /// Sequence number of the last commit group known at checkpoint time. Numbering never restarts below it.
     pub last_sequence: u64,
-    /// After a clean stop: that first file is still to be begun. Otherwise it is there, or lost.
+    /// True after a clean shutdown, when file `file_sequence` has not been started yet. If false, a missing file means
+    /// data loss.
     pub is_end: bool,
-    /// When the wall clock was last taken for right, in seconds since 1970; 0 if it never was, or nobody knows.
+    /// The last wall clock reading that was trusted, in seconds since the Unix epoch; 0 if there is none or it is
+    /// unknown.
     pub clock_s: u32,
 }
 
-/// Stands for the id of a journal that has not been begun.
+/// Placeholder journal id, used before the journal has been created.
 const NO_JOURNAL: [u8; 16] = [0; 16];
 
 impl ReplayStart {
-    /// Whether it is that of [`Checkpoint::write_first`], which knows no log.
+    /// Returns true for the empty initial checkpoint written by [`Checkpoint::write_first`].
     pub(crate) fn is_first(&self) -> bool {
         self.journal == NO_JOURNAL
     }
 }
 
-/// What a checkpoint says.
+/// The decoded state of one checkpoint generation, with all its frames applied.
 #[derive(Debug, Clone)]
 pub(crate) struct Contents {
-    /// Its generation.
+    /// The generation number, as it appears in the file names.
     pub generation: u64,
-    /// Where the replay starts.
+    /// Where journal replay starts.
     pub start: ReplayStart,
-    /// Every partition's record.
+    /// The checkpointed state of every partition.
     pub logs: BTreeMap<PartitionId, LogRecord>,
 }
 
-/// Ends the name of a copy that does not count any more.
+/// File name suffix that marks a generation as obsolete while it is being removed.
 const GONE: &str = "gone";
 
 /// The checkpoint files of one journal, open for writing.
@@ -84,7 +93,7 @@ pub(crate) struct Checkpoint {
     io: Io,
     dir: PathBuf,
     generation: u64,
-    /// Generations that the next one replaces.
+    /// Generations to remove once the next snapshot is durable.
     superseded: Vec<u64>,
     files: Option<[File; 2]>,
     position: u64,
@@ -97,13 +106,13 @@ fn path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][mirror]))
 }
 
-/// Where it is until it has its name.
+/// Returns the temporary path that a mirror has until its first frame is durable.
 fn new_path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     path(dir, generation, mirror).with_added_extension("new")
 }
 
 impl Checkpoint {
-    /// The successor of `generation`; the first write makes its files.
+    /// Creates a writer for the generation after `generation`. The first write creates the files.
     pub(crate) fn after(io: Io, dir: PathBuf, generation: u64) -> Checkpoint {
         Checkpoint {
             io,
@@ -118,8 +127,8 @@ impl Checkpoint {
         }
     }
 
-    /// Says that there is nothing, before the journal's first file is begun: of a start that is cut off then nothing counts, and
-    /// the next one writes over what it left.
+    /// Writes an empty checkpoint before the journal's first file is started. If this startup is interrupted, the next
+    /// one ignores and overwrites the files it left.
     pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
         let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
         self.write_snapshot(start, std::iter::empty()).await?;
@@ -127,19 +136,21 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Whether the next frame must hold every partition.
+    /// Returns true if the next frame must be a snapshot of every partition.
     pub(crate) fn wants_snapshot(&self) -> bool {
         self.files.is_none() || self.position > self.snapshot_bytes * 3 + SLACK_BYTES
     }
 
-    /// A write has failed: what is after the last whole frame is not to be relied on, nor added to.
+    /// Closes the current generation, so that the next write is a snapshot. Required after a failed write, because the
+    /// bytes after the last complete frame can be neither trusted nor appended to.
     pub(crate) fn begin_anew(&mut self) {
         if self.files.take().is_some() {
             self.superseded.push(self.generation);
         }
     }
 
-    /// Begins a new generation with every partition; the older ones are removed once this one is durable.
+    /// Starts a new generation with a snapshot of every partition, then removes the older generations once it is
+    /// durable.
     pub(crate) async fn write_snapshot<'a>(
         &mut self,
         start: ReplayStart,
@@ -147,11 +158,11 @@ impl Checkpoint {
     ) -> io::Result<()> {
         self.begin_anew();
         self.generation += 1;
-        // Until it is durable it is one of those that the next one replaces, whatever there is of it.
+        // Listed as superseded until it is durable, so that the next snapshot cleans up after a failure.
         self.superseded.push(self.generation);
         (self.position, self.index, self.last_crc) = (0, 0, 0);
         if let Err(error) = self.begin_files(start, logs).await {
-            // On a full disk they would have the room that the next one needs.
+            // On a full disk, the partial files would occupy space that the next attempt needs.
             self.files = None;
             for mirror in 0..2 {
                 drop(self.io.remove_file(&new_path(&self.dir, self.generation, mirror)).await);
@@ -159,7 +170,7 @@ impl Checkpoint {
             return Err(error);
         }
         self.snapshot_bytes = self.position;
-        // A crash may leave one its name and take the other file away, if nothing says yet that it is there.
+        // Without this sync, a crash could keep one renamed mirror and lose the other's directory entry.
         self.io.sync_dir(&self.dir).await?;
         for mirror in 0..2 {
             let named = path(&self.dir, self.generation, mirror);
@@ -167,7 +178,7 @@ impl Checkpoint {
         }
         self.io.sync_dir(&self.dir).await?;
         self.superseded.retain(|superseded| *superseded != self.generation);
-        // An older one that stayed would ask for journal files that are given up next.
+        // A leftover older generation would refer to journal files that are about to be released.
         while let Some(superseded) = self.superseded.last().copied() {
             remove_generation(&self.io, &self.dir, superseded).await?;
             self.superseded.pop();
@@ -187,7 +198,7 @@ impl Checkpoint {
         self.write(start, logs, &[]).await
     }
 
-    /// Adds a frame with the partitions that changed and those that are gone.
+    /// Appends an incremental frame with the changed and the removed partitions.
     pub(crate) async fn write_changes<'a>(
         &mut self,
         start: ReplayStart,
@@ -213,7 +224,7 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// A snapshot may have the producers of very many: others have their turns meanwhile.
+    /// Encodes a frame, padded to the block size. Yields periodically, because a snapshot can hold very many producers.
     async fn encode<'a>(
         &mut self,
         start: ReplayStart,
@@ -242,7 +253,7 @@ impl Checkpoint {
             body.put_slice(&id.topic_id.0);
             body.put_i32_le(id.partition);
         }
-        // Older builds do not read so far.
+        // Older builds ignore this trailing field.
         body.put_u32_le(start.clock_s);
         let (mut header, body) = frame.split_at_mut(HEADER_BYTES);
         header.put_u32_le(MAGIC);
@@ -266,31 +277,33 @@ impl Checkpoint {
         self.files.iter().flatten().all(File::has_name)
     }
 
-    /// What all partitions take in each copy, in bytes.
+    /// Returns the size of the current generation's snapshot frame in one mirror, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
 
-    /// The generation that is being written.
+    /// Returns the number of the generation being written.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 }
 
-/// What its copies are called while a generation is being removed: it does not count any more.
+/// Returns the path that mirrors are renamed to during removal, which marks their generation as obsolete.
 fn gone_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{GONE}"))
 }
 
-/// Removes a generation. If a crash left one copy alone, and its newest frame were damaged, an older one would be believed, and
-/// ask for journal files that are given up. So one copy says that it counts no more for as long as there is the other.
+/// Removes a generation's files, keeping an obsolete marker for as long as either mirror exists.
+///
+/// Without the marker, a crash could leave a single mirror. If its newest frame were corrupt, recovery would trust an
+/// older frame that refers to journal files already released.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
     let gone = gone_path(dir, generation);
     for mirror in 0..2 {
         unless_not_found(io.remove_file(&new_path(dir, generation, mirror)).await)?;
         let copy = path(dir, generation, mirror);
         match io.rename(&copy, &gone).await {
-            // There may be no room for another name.
+            // A full disk may have no space for another directory entry.
             Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => io.remove_file(&copy).await?,
             renamed => unless_not_found(renamed)?,
         }
@@ -316,7 +329,7 @@ pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io:
     Ok(())
 }
 
-/// The generations that have files, and whether they count.
+/// Lists the generations that have files in `dir`. The value is false for a generation marked obsolete.
 async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     let mut found = BTreeMap::new();
     for entry in io.read_dir(dir).await? {
@@ -330,12 +343,13 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     Ok(found)
 }
 
-/// What a directory's complete generations say, newest first, and the newest number seen. There is more
-/// than one only after a crash in the midst of a change of generation, or of a start. A frame that is whole
-/// in neither file ends a generation: it was being written, and nothing relied on it.
+/// Loads the complete checkpoint generations in `dir`, newest first. Also returns the highest generation number seen.
+///
+/// Several generations exist only after a crash during a generation change or during startup. A frame that is invalid
+/// in both mirrors ends its generation: it was still being written, so nothing depended on it.
 ///
 /// # Errors
-/// `InvalidData` if there are generations with a name and none is whole.
+/// `InvalidData` if generations exist under their final names but none is readable.
 pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)> {
     let mut found = Vec::new();
     let numbers = generations(io, dir).await?;
@@ -346,15 +360,15 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)
             continue;
         }
         is_any_named = true;
-        // While the second still waits for its name it can help already.
+        // A mirror that has not been renamed yet is already usable.
         let new = [read(io, &new_path(dir, generation, 0)).await?, read(io, &new_path(dir, generation, 1)).await?];
         let mirrors: Vec<Bytes> = named.into_iter().chain(new).flatten().collect();
         found.extend(parse(dir, &mirrors, generation));
     }
     if found.is_empty() && is_any_named {
         let what = format!(
-            "no checkpoint in {} is readable: both copies are damaged; restore the whole data directory as it was at one moment, for an older \
-             state of this part alone would give up what is newer",
+            "no checkpoint in {} is readable: both copies are corrupt. Restore the whole data directory from \
+             one point in time; restoring only an older checkpoint would discard newer data",
             dir.display()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
@@ -362,12 +376,13 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)
     Ok((found, numbers.keys().last().copied().unwrap_or(0)))
 }
 
-/// Those that count, newest first.
+/// Returns the generations that are not marked obsolete, newest first.
 fn counting(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
     generations.iter().rev().filter(|(_, counts)| **counts).map(|(generation, _)| *generation)
 }
 
-/// All of a file, zeros where it cannot be read, which the other copy may make good; `None` if there is none.
+/// Reads a whole mirror, or returns `None` if it does not exist. Unreadable blocks are returned as zeros, since the
+/// other mirror may have them.
 async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
     match io.open(path, OpenMode::Read).await {
         Ok(file) => {
@@ -377,7 +392,7 @@ async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
                 if planted!(MirrorFaultEndsStart) {
                     return Err(io::Error::from_raw_os_error(libc::EIO));
                 }
-                tracing::error!(path = %path.display(), blocks = unreadable.len(), "a checkpoint's copy cannot be read whole");
+                tracing::error!(path = %path.display(), blocks = unreadable.len(), "one of the two checkpoint copies has unreadable blocks; trying the other copy for those blocks");
             }
             Ok(Some(bytes.freeze()))
         }
@@ -399,7 +414,8 @@ fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<Contents> {
     contents
 }
 
-/// The frames that are whole in any of the copies, up to the first that is in none.
+/// Iterates over a generation's frames, taking each from any mirror in which it is valid. Stops at the first frame that
+/// is valid in none.
 fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
     let (mut position, mut index, mut last_crc) = (0, 0, 0);
     std::iter::from_fn(move || {
@@ -411,11 +427,11 @@ fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterato
     })
 }
 
-/// The copies of a directory's newest generation that hold less than both together: what is left would be lost with the other.
-/// A crash may have left the second one without its last frame.
+/// Returns the mirrors of the newest generation that have fewer valid frames than both together, which means redundancy
+/// is lost. The second mirror may be one frame short, because a crash can cause that.
 ///
 /// # Errors
-/// If they cannot be looked for.
+/// If the directory cannot be listed or a mirror cannot be opened.
 pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
     for generation in counting(&generations(io, dir).await?) {
         let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
@@ -443,7 +459,7 @@ pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBu
     Ok(Vec::new())
 }
 
-/// A whole frame.
+/// A checkpoint frame whose checksum has been verified.
 struct Frame<'a> {
     head: Head,
     body: &'a [u8],
@@ -455,7 +471,8 @@ struct Head {
     flags: u16,
 }
 
-/// The frame at the start of `bytes`, if it is the expected one and whole.
+/// Parses the frame at the start of `bytes`. Returns `None` unless it is intact and has the expected generation, index
+/// and previous checksum.
 fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc: u32) -> Option<Frame<'a>> {
     let mut header = bytes.get(..HEADER_BYTES)?;
     let checked = &bytes[..CHECKED_HEADER_BYTES];
@@ -515,8 +532,8 @@ mod tests {
     const START: ReplayStart =
         ReplayStart { journal: [7; 16], file_sequence: 1, last_sequence: 0, is_end: false, clock_s: 9 };
 
-    /// Writes a first generation until the power fails after so long; then the copy `mirror` is damaged, if it has its name.
-    /// Gives whether it had, and what is loaded then.
+    /// Simulates a power loss `after` starting to write the first generation, then corrupts `mirror` if it has its
+    /// final name. Returns whether it had that name, and the result of loading the checkpoint.
     fn cut_off(seed: u64, after: Duration, mirror: usize) -> (bool, io::Result<(Vec<Contents>, u64)>) {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
@@ -534,8 +551,8 @@ mod tests {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let look =
-            || world.block_on(node, |io| async move { damaged_copies(&io, Path::new("/")).await }).expect("a disk");
-        assert!(look().is_empty(), "there are none");
+            || world.block_on(node, |io| async move { damaged_copies(&io, Path::new("/")).await }).expect("the directory is readable");
+        assert!(look().is_empty(), "no checkpoint files exist yet");
         let written = world.block_on(node, |io| async move {
             let mut checkpoint = Checkpoint::after(io, "/".into(), 0);
             checkpoint.write_snapshot(START, std::iter::empty()).await?;
@@ -550,13 +567,13 @@ mod tests {
             assert!(world.make_unreadable(node, &second, block..block + BLOCK as u64, false));
         };
         lose(2);
-        assert!(look().is_empty(), "a kill may have come before it was written");
+        assert!(look().is_empty(), "a crash can leave the second mirror one frame short");
         lose(1);
         assert_eq!(look(), std::slice::from_ref(&second));
     }
 
-    /// Seed 751 of the simulation: a crash had left one copy of a generation that was being removed, and its newest frame was
-    /// damaged. What the older one says asked for journal files that had long been used again, and partitions were suspended.
+    /// Regression test: a crash left one mirror of a generation that was being removed, and its newest frame was
+    /// corrupt. The older frame referred to journal files that had been reused, so partitions were suspended.
     #[test]
     fn of_a_generation_that_is_being_removed_no_older_state_comes_back() {
         let mut cut_off = 0;
@@ -593,7 +610,7 @@ mod tests {
         assert!(cut_off > 10, "{cut_off}");
     }
 
-    /// Seed 167 of the simulation: of the first generation's two names a crash had left one.
+    /// Regression test: a crash left only one of the first generation's two files.
     #[test]
     fn as_soon_as_one_copy_has_its_name_the_other_can_be_read() {
         let (mut damaged, mut found) = (0, 0);
@@ -604,6 +621,6 @@ mod tests {
             damaged += usize::from(is_named);
             found += contents.len();
         }
-        assert!(damaged > 100 && found > damaged && found < 2_000, "{damaged} damaged, {found} found");
+        assert!(damaged > 100 && found > damaged && found < 2_000, "{damaged} corrupt, {found} found");
     }
 }

@@ -2,24 +2,26 @@
 
 use bytes::{Buf, BufMut};
 
-/// How far a log is compacted; all bounds are exclusive, 0 is nothing. The letters are those of the model `compaction`.
+/// Offsets that describe how far a log has been compacted. All are exclusive and start at 0. The letters in the field
+/// docs are the variable names in the `compaction` model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// H: nothing is missing at or above.
+    /// Compaction has left no offset gaps at or above this offset (H in the model).
     pub holes: i64,
-    /// Q: there is no value that a tombstone or abort marker below deletes.
+    /// For every tombstone or abort marker below this offset, the records that it deletes have been removed (Q in the
+    /// model).
     pub settled: i64,
-    /// D: one past the last of those that was removed.
+    /// One past the offset of the last tombstone or abort marker that compaction removed (D in the model).
     pub gone: i64,
-    /// K: transactions that began below are decided.
+    /// Every transaction that began below this offset is committed or aborted (K in the model).
     pub decided: i64,
-    /// C: where the next pass begins to look for new keys.
+    /// The first dirty offset, where the next pass starts building its offset map (C in the model).
     pub clean: i64,
 }
 
 impl Bounds {
-    /// As a start takes them over. A batch that was too large to be gone through keeps Q below C. There may be more memory now,
-    /// so the next pass notes keys from Q on once more.
+    /// Returns the bounds to use after a restart. An oversized batch that compaction skipped keeps `settled` below
+    /// `clean`. More memory may be available now, so the next pass maps keys from `settled` again.
     pub(in crate::log) fn at_start(self) -> Bounds {
         Bounds { clean: self.clean.min(self.settled), ..self }
     }

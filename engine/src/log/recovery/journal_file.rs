@@ -1,7 +1,7 @@
-//! A journal's file, read piece by piece: a journal may be far larger than the memory of who reads it.
+//! Reads a journal file one window at a time, because a journal can be far larger than the available memory.
 //!
-//! The invariant: at most one piece of a file is held here at a time, and a block that could not be read once counts as
-//! unreadable from then on, whatever a later try gives. It does not know what the groups mean.
+//! Invariants: at most one window per file is held in memory. A block that failed to read once stays unreadable, even
+//! if a later read succeeds. This module does not interpret journal entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
 use crate::log::journal::commit_group::{FILE_GROUPS_START, FileHeader, Group, Lineage};
 
-/// The bytes, with zeros where a file that was cut has lost the end of a block: a group may be whole without its padding.
+/// Pads `bytes` with zeros to a block boundary. In a shortened file, a commit group can be intact without its padding.
 fn whole_blocks(bytes: Bytes) -> Bytes {
     if bytes.len().is_multiple_of(BLOCK) {
         return bytes;
@@ -26,32 +26,33 @@ fn whole_blocks(bytes: Bytes) -> Bytes {
     whole.into()
 }
 
-/// A file that the replay needs.
+/// A journal file that must be replayed, with its header.
 pub(super) struct JournalFile {
     pub(super) name: String,
     pub(super) header: FileHeader,
     pub(super) pieces: Pieces,
-    /// See [`evidence`]; all of the file is looked through for it, once and only if it is asked for.
+    /// The highest sequence number that this file shows to have been synced; see [`proven_synced`]. Computed on first
+    /// use, because it requires a full scan.
     evidence: Cell<Option<u64>>,
 }
 
-/// What is in a file.
+/// A buffered reader for one journal file that tolerates unreadable blocks.
 pub(super) struct Pieces {
     io: Io,
     path: PathBuf,
-    /// The file's length.
+    /// The file's length, in bytes.
     bytes: usize,
-    /// Open while it is being read.
+    /// The open file; `None` until the first read and after `release`.
     file: RefCell<Option<File>>,
-    /// Where the newest piece begins, and what it holds.
+    /// The file position and contents of the cached window.
     newest: RefCell<(usize, Bytes)>,
-    /// Positions of blocks that could not be read; pieces have zeros there.
+    /// Positions of the blocks that failed to read. Reads return zeros for them.
     unreadable: RefCell<BTreeSet<usize>>,
     bytes_read: Cell<u64>,
 }
 
 impl Pieces {
-    /// Of a file of so many bytes.
+    /// Creates a reader for the file at `path`, which is `len` bytes long.
     pub(super) fn new(io: &Io, path: PathBuf, len: u64) -> Pieces {
         Pieces {
             io: io.clone(),
@@ -64,23 +65,24 @@ impl Pieces {
         }
     }
 
-    /// Its length in whole blocks.
+    /// Returns the file's length in bytes, rounded up to the block size.
     pub(super) fn len(&self) -> usize {
         round_up(self.bytes)
     }
 
-    /// The name of the journal that the file is of.
+    /// Returns the name of the journal directory that contains the file.
     pub(super) fn journal(&self) -> String {
         let dir = self.path.parent().and_then(Path::file_name);
         dir.map_or_else(String::new, |name| name.to_string_lossy().into_owned())
     }
 
-    /// Bytes that were read so far, some of them more than once.
+    /// Returns the total bytes read from disk, including repeated reads.
     pub(super) fn bytes_read(&self) -> u64 {
         self.bytes_read.get()
     }
 
-    /// What the file holds from `position` on: `least` bytes unless it ends before, and what else is at hand.
+    /// Returns at least `min_len` bytes from `position`, or fewer if the file ends first. May return more if they are
+    /// buffered.
     pub(super) async fn at(&self, position: usize, least: usize) -> io::Result<Bytes> {
         if position >= self.len() {
             return Ok(Bytes::new());
@@ -91,7 +93,7 @@ impl Pieces {
         }
         let file = self.open().await?;
         let wanted = round_up((end - position).max(JOURNAL_READ_BYTES)).min(self.len() - position);
-        // The piece before gives its memory back first.
+        // Free the previous window before allocating the next.
         *self.newest.borrow_mut() = Default::default();
         let (bytes, unreadable) = file.read_around_faults(&self.io, position as u64, wanted).await?;
         self.unreadable.borrow_mut().extend(unreadable.into_iter().map(|block| block as usize));
@@ -117,7 +119,7 @@ impl Pieces {
         Ok(file)
     }
 
-    /// A block that a second try could read would change what the first has found.
+    /// Zeroes the blocks that failed to read earlier, so that a successful retry cannot change recovery's conclusions.
     fn without_unreadable(&self, position: usize, bytes: Bytes) -> Bytes {
         let unreadable = self.unreadable.borrow();
         let mut blocks = unreadable.range(position..position + bytes.len()).peekable();
@@ -129,12 +131,12 @@ impl Pieces {
         bytes.into()
     }
 
-    /// Whether a block in `range` could not be read.
+    /// Returns true if a block in `range` has failed to read.
     pub(super) fn has_unreadable(&self, range: Range<usize>) -> bool {
         self.unreadable.borrow().range(range).next().is_some()
     }
 
-    /// The whole group at `position`, of that lineage if one is given.
+    /// Returns the valid commit group at `position`, if any. It must match `lineage` if one is given.
     pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<Group>> {
         let here = self.at(position, BLOCK).await?;
         let Some(total) = Group::announced(&here, lineage) else { return Ok(None) };
@@ -142,7 +144,7 @@ impl Pieces {
         Ok(Group::parse_any(&here).ok())
     }
 
-    /// Shows each whole group at or after `position`, with where it is.
+    /// Calls `visit` for each valid commit group at or after `position`, passing the group's position.
     pub(super) async fn each_group(
         &self,
         position: usize,
@@ -157,7 +159,7 @@ impl Pieces {
         Ok(())
     }
 
-    /// Gives back what is held of it.
+    /// Closes the file and frees the cached window.
     pub(super) fn rest(&self) {
         self.file.take();
         self.newest.take();
@@ -169,7 +171,7 @@ impl JournalFile {
         JournalFile { name, header, pieces, evidence: Cell::new(None) }
     }
 
-    /// The whole group at `position`, if it belongs to this use of the file.
+    /// Returns the valid commit group at `position`, if it belongs to the current use of the file.
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<Group>> {
         let mut lineage = Some(self.header.lineage);
         if planted!(NoIncarnationGuard) {
@@ -178,7 +180,8 @@ impl JournalFile {
         self.pieces.group(position, lineage).await
     }
 
-    /// Whether the file once had bytes in `range` that it lacks now. Each has room for a group, whatever its header says.
+    /// Returns true if the file has been shortened and originally had bytes in `range`. Every file originally had space
+    /// for at least one commit group, whatever its header records.
     pub(super) fn is_cut_off_in(&self, range: Range<usize>) -> bool {
         if planted!(ShortFileIsTornEnd) {
             return false;
@@ -188,7 +191,7 @@ impl JournalFile {
         range.start.max(self.pieces.bytes) < end
     }
 
-    /// How many whole groups of this use of the file there are.
+    /// Counts the valid commit groups that belong to the current use of the file.
     pub(super) async fn count_groups(&self) -> io::Result<usize> {
         let mut groups = 0;
         self.pieces.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
@@ -196,7 +199,8 @@ impl JournalFile {
         Ok(groups)
     }
 
-    /// What the whole groups at or after `position` say of those before them.
+    /// Scans the valid commit groups at or after `position`. Returns the lowest-numbered one above `sequence`, and the
+    /// highest sequence that they report as synced.
     pub(super) async fn after(&self, position: usize, sequence: u64) -> io::Result<After> {
         let mut after = After::default();
         let see = |at, group: Group| {
@@ -221,19 +225,20 @@ impl JournalFile {
     }
 }
 
-/// What stands after a place of a file.
+/// The result of scanning the rest of a journal file for valid commit groups.
 #[derive(Default)]
 pub(super) struct After {
-    /// Of the groups above a sequence the one that is next to it, and where it is: not the one that comes first, for a
-    /// misdirected write may have put a later one before it.
+    /// The commit group with the lowest sequence above the given one, and its position. It need not be first in the
+    /// file, because a misdirected write can put a later group before it.
     pub(super) next: Option<(usize, Group)>,
-    /// Up to which group they say that the journal was synced.
+    /// The highest sequence number that any scanned commit group reports as synced.
     pub(super) synced_up_to: u64,
 }
 
-/// Up to which group these files say that the journal was synced. A file that goes on from an earlier group than the
-/// files before it is of a later start, which found no more than that: the groups that it has synced are others of the
-/// same number.
+/// Returns the highest sequence number, among the commit groups before `files`, that `files` show to have been synced.
+///
+/// A file that continues from an earlier group than its predecessors was written after a restart that recovered only
+/// that far. Its higher sequence numbers refer to different groups and prove nothing.
 pub(super) async fn evidence(files: &[JournalFile]) -> io::Result<u64> {
     let (mut branch, mut most) = (u64::MAX, 0);
     for file in files {

@@ -1,53 +1,56 @@
-//! Which leader epoch began at which offset (KIP-101, KIP-279).
+//! The leader epoch cache: the offset at which each leader epoch started (KIP-101, KIP-279).
 //!
-//! Invariant: epochs and start offsets both grow strictly. Derived from the batches, so it is as durable as
-//! they are.
+//! Invariant: epochs and start offsets both increase strictly. The cache is derived from the batches, so it is as
+//! durable as they are.
 
 use bytes::{Buf, BufMut};
 
-/// The epochs of a log, oldest first.
+/// A log's leader epochs with their start offsets, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaderEpochs(Vec<(i32, i64)>);
 
 impl LeaderEpochs {
-    /// Notes that `epoch` is in force from `start_offset` on; an epoch that is not newer changes nothing.
+    /// Records that `epoch` starts at `start_offset`. Ignored unless `epoch` is newer than the latest epoch.
     pub fn assign(&mut self, epoch: i32, start_offset: i64) {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
         }
-        // An epoch in which nothing was written leaves no trace.
+        // Drop epochs in which nothing was written.
         while self.0.last().is_some_and(|(_, start)| *start >= start_offset) {
             self.0.pop();
         }
         self.0.push((epoch, start_offset));
     }
 
-    /// The newest epoch.
+    /// Returns the latest leader epoch, or `None` if the cache is empty.
     pub(crate) fn latest(&self) -> Option<i32> {
         self.0.last().map(|(epoch, _)| *epoch)
     }
 
-    /// The epoch that wrote `offset`.
+    /// Returns the leader epoch in which `offset` was written, or `None` if it precedes all known epochs.
     pub(crate) fn epoch_of(&self, offset: i64) -> Option<i32> {
         self.0.iter().rev().find(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
     }
 
-    /// The largest epoch not above `epoch` and the offset where it ends; (−1, −1) if `epoch` is above all, or none, or
-    /// nothing is known. An epoch below all ends where the first begins.
+    /// Returns the largest epoch at or below `epoch` and its end offset, as for OffsetForLeaderEpoch.
+    ///
+    /// Returns (-1, -1) if `epoch` is negative or above the latest, or if the cache is empty. An epoch below all known
+    /// epochs ends where the first one starts.
     pub(crate) fn end_of(&self, epoch: i32, log_end_offset: i64) -> (i32, i64) {
         match self.latest() {
             None => (-1, -1),
             Some(latest) if epoch > latest || epoch < 0 => (-1, -1),
             Some(latest) if epoch == latest => (epoch, log_end_offset),
             Some(_) => {
-                let next = self.0.iter().position(|(known, _)| *known > epoch).expect("the latest epoch is above");
+                let next = self.0.iter().position(|(known, _)| *known > epoch).expect("the latest epoch is greater than the requested one");
                 let found = if next == 0 { epoch } else { self.0[next - 1].0 };
                 (found, self.0[next].1)
             }
         }
     }
 
-    /// Up to where two logs, which end at `end` and `other_end`, hold the same: one leader has written all of an epoch.
+    /// Returns the offset up to which two logs, ending at `end` and `other_end`, are identical; 0 if they share no
+    /// epoch. Relies on each epoch having a single leader.
     pub(crate) fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
         let in_both = |&(epoch, start): &(i32, i64)| {
             let (found, its_end) = other.end_of(epoch, other_end);
@@ -58,17 +61,18 @@ impl LeaderEpochs {
         self.0.iter().rev().find_map(in_both).unwrap_or(0)
     }
 
-    /// Each epoch with the offset where it begins.
+    /// Returns the `(epoch, start offset)` pairs, oldest first.
     pub(crate) fn starts(&self) -> &[(i32, i64)] {
         &self.0
     }
 
-    /// Those that begin so; `None` unless both grow.
+    /// Builds the cache from `(epoch, start offset)` pairs. Returns `None` unless both increase strictly.
     pub(crate) fn from_starts(starts: Vec<(i32, i64)>) -> Option<LeaderEpochs> {
         starts.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1).then_some(LeaderEpochs(starts))
     }
 
-    /// The log begins at `offset` now: what ended before is forgotten, and what was in force there begins there.
+    /// Applies a new log start offset: drops the epochs that end at or before `offset`, and moves the start of the
+    /// epoch that contains it up to `offset`.
     pub(in crate::log) fn begin_at(&mut self, offset: i64) {
         let before = self.0.partition_point(|(_, start)| *start <= offset);
         self.0.drain(..before.saturating_sub(1));
@@ -77,7 +81,7 @@ impl LeaderEpochs {
         }
     }
 
-    /// The epochs that began before `offset`: those of a log that ends there.
+    /// Returns a copy with only the epochs that start before `offset`, as for a log truncated to that offset.
     pub fn before(&self, offset: i64) -> LeaderEpochs {
         LeaderEpochs(self.0.iter().copied().filter(|(_, start)| *start < offset).collect())
     }

@@ -1,4 +1,4 @@
-//! What a checkpoint keeps of a log.
+//! The per-log state stored in a checkpoint, and its encoding.
 
 use bytes::{Buf, BufMut};
 
@@ -10,56 +10,59 @@ use crate::log::producers::changes::ProducerChanges;
 use crate::log::segment::Segment;
 use crate::protocol::Uuid;
 
-/// The flags of a record.
+/// Flag bits of an encoded `LogCheckpoint`.
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 
-/// What a checkpoint keeps of a replica (rule R12 of the model `replication`). An older one will do.
+/// A replica's checkpointed high watermark (replication R12: the stored value may be stale).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
-    /// All below is committed.
+    /// All offsets below this one are committed.
     pub high_watermark: i64,
-    /// The newest unclean epoch that was known then, −1 for none: after a later one the watermark says nothing (R22).
+    /// The latest unclean-election epoch known when the watermark was stored; -1 if none (replication R22: a later
+    /// unclean election invalidates the watermark).
     pub unclean_epoch: i32,
 }
 
 impl Committed {
-    /// Of a replica that has learnt nothing, and of a log without other replicas.
+    /// The value for a replica that has not learned a high watermark yet, and for an unreplicated log.
     pub const NOTHING: Committed = Committed { high_watermark: 0, unclean_epoch: -1 };
 }
 
-/// Everything that the journal after the checkpoint does not say again.
+/// The checkpointed state of one log: everything that replaying the journal after the checkpoint does not restore.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LogRecord {
-    /// Which partition.
+    /// The partition that the log belongs to.
     pub id: PartitionId,
-    /// Grows each time that the partition enters another journal, which every start makes it do.
+    /// Increases each time the partition moves to another journal, which happens at every startup.
     pub ownership: u64,
-    /// The first offset.
+    /// The log's first readable offset.
     pub log_start_offset: i64,
     /// One past the last offset that is in a flushed segment.
     pub drained_end_offset: i64,
-    /// Oldest first; the last one may be unsealed.
+    /// The log's segments, oldest first. Only the last may be unsealed.
     pub segments: Vec<Segment>,
-    /// The producers as of the drained end.
+    /// Producer state as of `drained_end_offset`.
     pub producers: ProducerChanges,
-    /// The epochs that began before the drained end.
+    /// The leader epochs that start before `drained_end_offset`.
     pub epochs: LeaderEpochs,
-    /// Ranges of offsets whose records a fault destroyed: answered CORRUPT_MESSAGE, given to no other record.
+    /// Offset ranges whose records were lost to corruption. Fetches of them get CORRUPT_MESSAGE, and the offsets are
+    /// never reused.
     pub damaged: Vec<(i64, i64)>,
-    /// Whether the end could not be proved: no produce until an operator accepts the loss.
+    /// True if recovery could not verify where the log ends. Produce requests are rejected until an operator accepts
+    /// the possible data loss.
     pub suspended: bool,
-    /// How far it is compacted.
+    /// How far the log has been compacted.
     pub bounds: Bounds,
-    /// How often the log had been cut when its segments became what they are; changes only together with the drained end (T5 of
-    /// the model `truncation`).
+    /// The number of truncations reflected in `segments` (truncation T5: it changes only together with the drained end
+    /// offset).
     pub cut: u32,
-    /// What its replicas had agreed on.
+    /// The replica's high watermark at checkpoint time.
     pub committed: Committed,
 }
 
 impl LogRecord {
-    /// That of an empty log.
+    /// Returns the state of an empty log.
     pub(crate) fn new(id: PartitionId) -> LogRecord {
         LogRecord {
             id,
@@ -77,7 +80,7 @@ impl LogRecord {
         }
     }
 
-    /// Whether it says what no frame before version 7 can.
+    /// Returns true if the state includes a high watermark, which requires checkpoint format version 7.
     pub(super) fn is_of_replica(&self) -> bool {
         self.committed != Committed::NOTHING
     }
@@ -106,7 +109,7 @@ impl LogRecord {
         }
     }
 
-    /// As a checkpoint's frame of that version has it.
+    /// Decodes the state from a checkpoint frame of format `version`. Returns `None` if it is malformed.
     pub(super) fn decode(bytes: &mut &[u8], version: u16) -> Option<LogRecord> {
         let mut topic_id = [0; 16];
         bytes.try_copy_to_slice(&mut topic_id).ok()?;
@@ -149,7 +152,7 @@ impl LogRecord {
         })
     }
 
-    /// What a later frame says instead.
+    /// Replaces this state with the one from a `later` frame, merging the incremental producer changes.
     pub(super) fn update(&mut self, mut later: LogRecord) {
         let changed = std::mem::replace(&mut later.producers, std::mem::take(&mut self.producers));
         *self = later;

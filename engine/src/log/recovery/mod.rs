@@ -1,16 +1,21 @@
-//! The way back after a crash: checkpoints, then journals; no scan of segments.
+//! Startup recovery: loads the checkpoints and replays the journals, without scanning segments.
 //!
-//! A group that is bad is *corrupt* if something later of the same journal says that it had been synced, and
-//! *torn* otherwise. Nothing after a torn group was ever acknowledged: it is left alone, and the next file's
-//! header cuts it off. The offsets of a corrupt group are known from the group after it; they stay taken,
-//! and are answered CORRUPT_MESSAGE. Where two neighbours are lost, a partition whose end cannot be proved
-//! takes no produce until an operator accepts the loss. So it is where the journal has lost its end: a file's header says how
-//! long the file is, and whether another follows it. Everything that was read is flushed before it is
-//! believed: after a kill the data may sit in the device's cache alone.
+//! An invalid commit group is *corrupt* if something later in the same journal shows that it had been synced, and
+//! *torn* otherwise.
 //!
-//! Where a log was cut (see [`crate::log::maintenance::truncation`]), what was written before counts only below that place. Copies of what is
-//! in no segment stand out of their order in the journal, so that the cut's number decides, and not the order (rule T3 of the
-//! model `truncation`).
+//! - Nothing after a torn group was ever acknowledged. It is left in place, and the next file's header invalidates it.
+//! - A corrupt group's offsets are known from the following group. They are not reused, and fetches of them get
+//!   CORRUPT_MESSAGE.
+//! - If two consecutive groups are lost, each partition whose end cannot be verified is suspended: it rejects produce
+//!   requests until an operator accepts the loss.
+//! - The same applies if the end of the journal is missing. That is detectable because each file's header records its
+//!   length and whether another file follows.
+//!
+//! Everything read is flushed before it is trusted, because after a kill it may exist only in the device's cache.
+//!
+//! After a truncation (see [`super::truncation`]), earlier entries count only below the truncation offset.
+//! Copied-forward entries appear out of order, so an entry's truncation count decides this, not its position in the
+//! journal (rule T3 of the `truncation` model).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,84 +46,87 @@ pub(crate) mod leader_epochs;
 pub(crate) mod log_checkpoint;
 mod walk;
 
-/// So many lost files of a journal are looked for: far more than it ever has.
+/// Upper limit on the missing journal files to search for; far more than a journal ever has.
 const MOST_MISSING_FILES: usize = 1 << 16;
 
-/// A log as it was found.
+/// The recovered state of one log.
 #[derive(Debug)]
 pub(crate) struct RecoveredLog {
-    /// What the newest checkpoint says, with the journal's news of its start.
+    /// The state from the newest checkpoint, updated with later changes from the journal such as the log start offset.
     pub record: LogRecord,
-    /// What follows the drained end, in order.
+    /// The steps that restore the log above its drained end, in order.
     pub pieces: Vec<Piece>,
 }
 
-/// A piece of a log above its drained end.
+/// One step in restoring a log above its drained end.
 #[derive(Debug)]
 pub(crate) enum Piece {
-    /// The segments hold too much: the log was cut at this offset, below the drained end. It comes first.
+    /// Truncate the segments to this offset, which is below the checkpointed drained end. If present, this step comes
+    /// first.
     Cut(i64),
-    /// Whole batches.
+    /// Append these batches, which were read from the journal.
     Bytes(Entry, Bytes),
-    /// Whole batches that lie in a segment; of them those from the entry's base offset on.
+    /// Append batches that bypassed the journal and must be read from a segment, starting at the entry's base offset.
     Extent(Entry, Extent),
-    /// Offsets up to this one are taken, but their records are destroyed.
+    /// Mark the offsets up to this one as assigned but lost to corruption.
     Damaged(i64),
 }
 
-/// A journal as it was found.
+/// The recovered state of one journal directory.
 #[derive(Debug, Clone)]
 pub(crate) struct RecoveredJournal {
-    /// Whose it was.
+    /// The journal's number, which names its directory and the shard that wrote it.
     pub number: usize,
-    /// Its directory.
+    /// The journal's directory.
     pub dir: PathBuf,
-    /// Where it goes on.
+    /// The position at which writing resumes.
     pub start: JournalStart,
-    /// Its files that hold something of this start's replay: not to be used before all is taken over.
+    /// Names of the files that were replayed. They must not be reused before recovery has finished.
     pub needed: Vec<String>,
-    /// Its files that hold nothing of worth.
+    /// Names of the files that hold nothing needed and can be reused.
     pub free: Vec<String>,
-    /// The newest generation of its checkpoint.
+    /// The highest checkpoint generation found.
     pub generation: u64,
-    /// Whether a start has taken over its logs into it, and a checkpoint says so.
+    /// True if the journal has a checkpoint other than the empty initial one, so that a startup completed recovery into
+    /// it.
     pub has_checkpoint: bool,
-    /// The number for the next file.
+    /// The number for the name of the next journal file.
     pub next_name: u32,
 }
 
-/// Everything that was found.
+/// The combined result of recovering all journals.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
-    /// Every partition of the checkpoints and journals, also of topics that are gone.
+    /// Every partition found in a checkpoint or journal, including those of deleted topics.
     pub logs: BTreeMap<PartitionId, RecoveredLog>,
-    /// Journals in the order of their numbers. After a change of the data directories there may be two of one.
+    /// The journals, sorted by number. A number can occur twice after the data directories have changed.
     pub journals: Vec<RecoveredJournal>,
-    /// Bytes read.
+    /// Total bytes read from journal files.
     pub bytes_read: u64,
-    /// Groups found corrupt.
+    /// The number of corrupt commit groups found.
     pub corrupt_groups: u64,
-    /// Whether a corrupt group's contents are unknown. It may have been a partition's first
-    /// records, and then nothing here knows of that partition.
+    /// True if the contents of a corrupt commit group are unknown. It may have held a partition's first records, in
+    /// which case that partition is missing from `logs`.
     pub is_unproved: bool,
-    /// When the wall clock was last taken for right, in seconds since 1970; 0 if nobody knows.
+    /// The last wall clock reading that was trusted, in seconds since the Unix epoch; 0 if unknown.
     pub clock_s: u32,
 }
 
 impl Recovered {
-    /// Whether no journal has ever had a checkpoint: that of a start comes before the first topic.
+    /// Returns true if no journal has a checkpoint. Startup writes one before any topic can be created.
     pub(crate) fn lacks_checkpoints(&self) -> bool {
         self.journals.iter().all(|journal| !journal.has_checkpoint)
     }
 
-    /// Whether no checkpoint says that the partition has segments, while a journal's files are there without one.
+    /// Returns true if a journal has data but no checkpoint, and no other checkpoint lists segments for partition `id`.
+    /// A lost checkpoint may then have listed some.
     pub(crate) fn may_have_lost_segments_of(&self, id: PartitionId) -> bool {
         let lacks_one = self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
         lacks_one && self.logs.get(&id).is_none_or(|log| log.record.drained_end_offset == 0)
     }
 }
 
-/// One thing that a journal says of a partition, with its place in the order of replay.
+/// A recovered journal entry with the journal and commit group that held it.
 struct Said {
     journal: usize,
     sequence: u64,
@@ -126,25 +134,25 @@ struct Said {
     payload: Payload,
 }
 
-/// What there is of an entry's payload.
+/// The state of a recovered entry's payload.
 enum Payload {
     Whole(Bytes),
-    /// It was not kept: the journal's own checkpoint says that it is in a segment.
+    /// Not kept in memory, because the journal's own checkpoint shows that the batches are in a segment.
     InSegment,
-    /// The group that held it is corrupt.
+    /// Lost, because the commit group that held it is corrupt.
     Destroyed,
 }
 
-/// Groups of a journal up to this one are corrupt, and nothing says what they held.
+/// Marks that a journal has lost commit groups with unknown contents, the last of them being `last_unknown`.
 #[derive(Clone, Copy)]
 struct Gap {
     journal: usize,
     last_unknown: u64,
-    /// The partition's greatest ownership that the journal knows of.
+    /// The partition's highest owner epoch found in this journal.
     ownership: u64,
 }
 
-/// What one journal says: its checkpoint and its groups.
+/// The checkpoints and commit groups read from one journal.
 pub struct Reading {
     journal: RecoveredJournal,
     contents: Vec<Contents>,
@@ -153,13 +161,13 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Groups that had been synced and are corrupt.
+    /// Returns the number of commit groups that had been synced but are now corrupt.
     pub(crate) fn corrupt_groups(&self) -> u64 {
         self.walk.corrupt_groups
     }
 }
 
-/// Reads every journal under `root`, whatever cores there are now.
+/// Reads and combines every journal under `root`, regardless of the current core count.
 #[cfg(test)]
 pub(crate) async fn recover(io: &Io, root: &Path, quarantine: &Path) -> io::Result<Recovered> {
     let mut readings = Vec::new();
@@ -169,14 +177,16 @@ pub(crate) async fn recover(io: &Io, root: &Path, quarantine: &Path) -> io::Resu
     Ok(combine(readings))
 }
 
-/// The numbers of the journals under `root`.
+/// Returns the numbers of the journal directories under `root`.
 pub(crate) async fn journals(io: &Io, root: &Path) -> io::Result<Vec<usize>> {
     let entries = io.read_dir(root).await?;
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| entry.name.parse().ok()).collect())
 }
 
-/// Reads one journal, as any core may: nothing here depends on the others. Without a place for what may be a torn group
-/// somebody only looks: nothing is locked, flushed or written.
+/// Reads one journal and its checkpoints. Journals are independent, so any core may read any of them.
+///
+/// A possibly torn commit group is copied to `quarantine`. If that is `None`, the journal is only inspected: nothing is
+/// locked, flushed or written.
 pub(crate) async fn read_journal(
     io: &Io,
     root: &Path,
@@ -188,7 +198,7 @@ pub(crate) async fn read_journal(
     for contents in &contents {
         let (generation, start) = (contents.generation, contents.start);
         let logs = contents.logs.len();
-        tracing::debug!(dir = %dir.display(), generation, ?start, logs, "a checkpoint was read");
+        tracing::debug!(dir = %dir.display(), generation, ?start, logs, "loaded checkpoint");
     }
     let mut bytes_read = 0;
     let Files { files, free, next_name, is_first_lost, is_last_lost } =
@@ -197,12 +207,12 @@ pub(crate) async fn read_journal(
     bytes_read += files.iter().map(|file| file.pieces.bytes_read()).sum::<u64>();
     let start = journal_start(io, &contents, &files, &walk);
     if is_first_lost {
-        tracing::error!(dir = %dir.display(), "the first file of the journal that is needed is lost: nobody knows what it held");
+        tracing::error!(dir = %dir.display(), "the oldest journal file needed for recovery is missing; acknowledged records may be lost");
         walk.unknown.push(files.first().map_or(start.last_sequence, |next| next.header.last_sequence));
         walk.corrupt_groups += 1;
     }
     if is_last_lost {
-        tracing::error!(dir = %dir.display(), "the newest file of the journal is lost: nobody knows what it held");
+        tracing::error!(dir = %dir.display(), "the newest journal file is missing; acknowledged records may be lost");
         walk.lose_end();
     }
     let needed = files.iter().map(|file| file.name.clone()).collect();
@@ -211,7 +221,7 @@ pub(crate) async fn read_journal(
     Ok(Reading { journal, contents, walk, bytes_read })
 }
 
-/// What all journals say together: a partition may stand in several, of earlier starts with other cores.
+/// Merges the contents of all journals. A partition can appear in several, if earlier runs assigned it to other cores.
 pub(crate) fn combine(mut readings: Vec<Reading>) -> Recovered {
     readings.sort_by(|one, other| {
         let key = |reading: &Reading| (reading.journal.number, reading.journal.dir.clone());
@@ -242,17 +252,17 @@ pub(crate) fn combine(mut readings: Vec<Reading>) -> Recovered {
     recovered
 }
 
-/// The files of a journal.
+/// A journal's files, classified for replay.
 struct Files {
-    /// Those that the replay needs, in order.
+    /// The files to replay, in sequence order.
     files: Vec<JournalFile>,
-    /// Names of those that it does not.
+    /// Names of the files that replay does not need.
     free: Vec<String>,
-    /// The number for the next file.
+    /// The number for the name of the next journal file.
     next_name: u32,
-    /// The first that the replay needs is not there, or cannot be told from a free one.
+    /// True if the first file to replay is missing or cannot be distinguished from a free file.
     is_first_lost: bool,
-    /// So it is with one that follows the last of `files`.
+    /// True if the last of `files` records a next file that was not found.
     is_last_lost: bool,
 }
 
@@ -264,7 +274,8 @@ async fn read_files(
     bytes_read: &mut u64,
 ) -> io::Result<Files> {
     let needed_from = contents.iter().map(|contents| contents.start.file_sequence).min().unwrap_or(0);
-    // Those of a start that was cut off before its first checkpoint hold nothing but copies of what is in these.
+    // Ignore files from a startup that was interrupted before its first checkpoint. They hold only copies of older
+    // entries.
     let is_own = |lineage: &Lineage| {
         if planted!(CutOffStartCounts) {
             return true;
@@ -309,7 +320,8 @@ async fn read_files(
     Ok(Files { files, free, next_name, is_first_lost, is_last_lost })
 }
 
-/// A file of the journal, to be read: what it holds is on stable storage from now on, and nobody writes to it any more.
+/// Opens a journal file for reading. Unless `read_only`, first locks and flushes it, so that its contents are durable
+/// and no write is pending.
 async fn open_pieces(io: &Io, path: PathBuf, only_looks: bool) -> io::Result<Pieces> {
     if only_looks {
         let len = io.open(&path, OpenMode::Read).await?.len().await?;
@@ -323,8 +335,8 @@ async fn open_pieces(io: &Io, path: PathBuf, only_looks: bool) -> io::Result<Pie
     Ok(Pieces::new(io, path, file.len().await?))
 }
 
-/// Of two files of one sequence the one with more of its groups: a misdirected write has put a group of it where the
-/// other's first should be, and so given that another name.
+/// Resolves files that claim the same sequence number by keeping the one with more commit groups of that sequence. A
+/// misdirected write over a file's first group can cause this. Returns the kept and the discarded files.
 async fn without_doubles(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFile>, Vec<(String, Pieces)>)> {
     let sequence = |file: &JournalFile| file.header.lineage.file_sequence;
     let mut seen = BTreeMap::new();
@@ -345,7 +357,8 @@ async fn without_doubles(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFile
     Ok((kept, doubles))
 }
 
-/// The files, by their sequence, that are not among these although they must be: they are numbered without a gap.
+/// Returns the sequence numbers that are missing from `files`, which must be numbered consecutively from the
+/// checkpoint's replay start.
 fn missing(files: &[JournalFile], contents: &[Contents]) -> BTreeSet<u64> {
     let there: BTreeSet<u64> = files.iter().map(|file| file.header.lineage.file_sequence).collect();
     let is_end = there.is_empty() && matches!(contents, [only] if only.start.is_end);
@@ -356,20 +369,20 @@ fn missing(files: &[JournalFile], contents: &[Contents]) -> BTreeSet<u64> {
     (needed_from..=last).filter(|sequence| !there.contains(sequence)).take(MOST_MISSING_FILES).collect()
 }
 
-/// The file's header; or what its first group says, if both copies are lost, or are those of an earlier use of the
-/// file because the write of the newer ones was.
+/// Returns a journal file's header. Derives it from the first commit group if both copies are corrupt, or are stale
+/// because their last write was lost.
 fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHeader> {
     let header = FileHeader::parse(head);
     let first = Group::parse_any(&head.slice(head.len().min(FILE_GROUPS_START as usize)..)).ok();
     let said = [first.map(|group| header_before(group.place)), header];
-    // Of equal ones the last, which is the header itself.
+    // On a tie the last candidate wins, which is the real header.
     said.into_iter()
         .flatten()
         .filter(|header| is_own(&header.lineage))
         .max_by_key(|header| header.lineage.file_sequence)
 }
 
-/// The header of a file as its first group knows it.
+/// Reconstructs a file's header from its `first` commit group.
 fn header_before(first: GroupPlace) -> FileHeader {
     FileHeader {
         lineage: first.lineage,
@@ -380,8 +393,8 @@ fn header_before(first: GroupPlace) -> FileHeader {
     }
 }
 
-/// What the first whole group of such a use says of the file's header, which is lost, and of its first groups, which
-/// are lost as well.
+/// Scans a file that has lost its header and first commit groups, and reconstructs a header from the earliest valid
+/// group whose lineage passes `is_wanted`.
 async fn any_group(pieces: &Pieces, is_wanted: impl Fn(&Lineage) -> bool) -> io::Result<Option<FileHeader>> {
     let mut first: Option<GroupPlace> = None;
     let see = |_, group: Group| {
@@ -394,7 +407,8 @@ async fn any_group(pieces: &Pieces, is_wanted: impl Fn(&Lineage) -> bool) -> io:
     Ok(first.map(header_before))
 }
 
-/// An ambiguous tail is kept, not used: the very last group, if it had been synced, cannot prove it.
+/// Copies the invalid data at the end of the journal to the `quarantine` directory. It is not replayed but is
+/// preserved, because a corrupt last commit group cannot be distinguished from a torn one.
 async fn keep_aside(io: &Io, file: &JournalFile, position: usize, quarantine: &Path) -> io::Result<()> {
     let most = GROUP_BYTES + DIRECTORY_BYTES;
     let rest = file.pieces.at(position, most).await?;
@@ -411,7 +425,7 @@ async fn keep_aside(io: &Io, file: &JournalFile, position: usize, quarantine: &P
 fn journal_start(io: &Io, contents: &[Contents], files: &[JournalFile], walk: &Walk) -> JournalStart {
     let checkpointed = contents.iter().map(|contents| contents.start);
     let newest = files.iter().map(|file| file.header.lineage.file_sequence);
-    // A clean stop leaves no file to replay: numbering goes on from what the checkpoint says.
+    // A clean shutdown leaves no file to replay, so numbering continues from the checkpoint.
     let next_file = newest
         .map(|sequence| sequence + 1)
         .chain(checkpointed.clone().map(|start| start.file_sequence + u64::from(!start.is_end)))
@@ -423,7 +437,7 @@ fn journal_start(io: &Io, contents: &[Contents], files: &[JournalFile], walk: &W
     JournalStart { file_sequence: next_file, last_sequence, last_crc, ..JournalStart::new(io) }
 }
 
-/// Partitions that may have had entries in groups of which nothing is known.
+/// Records a gap for every partition that may have had entries in commit groups with unknown contents.
 fn note_gaps(journal: usize, contents: &[Contents], walk: &Walk, gaps: &mut BTreeMap<PartitionId, Vec<Gap>>) {
     let Some(&last_unknown) = walk.unknown.iter().max() else { return };
     let accepted = walk.groups.iter().flat_map(|group| group.entries.iter().map(|(entry, _)| entry));
@@ -440,7 +454,8 @@ fn note_gaps(journal: usize, contents: &[Contents], walk: &Walk, gaps: &mut BTre
     }
 }
 
-/// The record with the highest ownership counts; of one ownership, the newest (they come newest first).
+/// Selects each partition's checkpointed state: the one with the highest owner epoch and, among equals, the newest.
+/// `contents` is ordered newest first.
 fn collect_records(contents: Vec<Contents>, records: &mut BTreeMap<PartitionId, LogRecord>) {
     for (id, record) in contents.into_iter().flat_map(|contents| contents.logs) {
         match records.get(&id) {
@@ -468,8 +483,8 @@ fn collect_entries(journal: usize, walk: Walk, said: &mut BTreeMap<PartitionId, 
     }
 }
 
-/// Applies what the journals say to what the checkpoint knows. Idempotent: what lies at or below the end
-/// already reached is skipped.
+/// Applies a partition's journal entries to its checkpointed state. Idempotent: data below the end already reached is
+/// skipped.
 fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> RecoveredLog {
     said.retain(|said| {
         if planted!(OwnershipIgnored) {
@@ -480,8 +495,8 @@ fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> Recovered
     let proves = |gap: &Gap, said: &Said| said.journal == gap.journal && said.sequence > gap.last_unknown;
     let is_open = |gap: &&Gap| gap.ownership >= record.ownership && !said.iter().any(|said| proves(gap, said));
     record.suspended |= gaps.iter().any(|gap| is_open(&gap));
-    // Of one offset there may be several copies, in journals of failed starts. Any that is whole will do: what a
-    // corrupt one held is taken all the same.
+    // Interrupted startups can leave several copies of an offset. Any intact copy is enough, and the offsets of a
+    // corrupt one still count as assigned.
     said.sort_by_key(|said| (said.entry.base_offset, std::cmp::Reverse(said.entry.ownership), said.sequence));
     let cuts = Cuts::of(&said);
     if planted!(OlderCutDropped) {
@@ -503,7 +518,7 @@ fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> Recovered
     pieces.extend((end < drained_end).then_some(Piece::Cut(end)));
     for Said { mut entry, payload, .. } in said {
         record.ownership = record.ownership.max(entry.ownership);
-        // What an extent names may go with the rest of a segment that was cut.
+        // An extent's data is in a segment, so it is lost from the point where the segments were truncated.
         let is_in_segment = entry.kind == EntryKind::Extent;
         let cut = if is_in_segment { cuts.of_segments(entry.cut) } else { cuts.first_after(entry.cut) };
         if entry.base_offset >= cut && entry.kind != EntryKind::LogStart {
@@ -518,7 +533,8 @@ fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> Recovered
             _ if entry.kind == EntryKind::Cut => {}
             Payload::InSegment => {
                 let (drained, entry_end) = (drained_end, entry.end_offset);
-                assert!(entry_end <= drained, "{}: drained to {drained}, and once to {entry_end}", record.id);
+                assert!(entry_end <= drained, "{}: the drained end {drained} must not be below {entry_end}, which a checkpoint recorded as \
+                     drained", record.id);
             }
             Payload::Whole(bytes) if entry.end_offset > end => {
                 if entry.base_offset > end {
@@ -545,11 +561,11 @@ fn replay(mut record: LogRecord, mut said: Vec<Said>, gaps: &[Gap]) -> Recovered
     }
     record.log_start_offset = record.log_start_offset.min(end);
     let (ownership, cut, start) = (record.ownership, record.cut, record.log_start_offset);
-    tracing::debug!(partition = %record.id, ownership, cut, start, drained_end, end, destroyed, suspended = record.suspended, "a log was found");
+    tracing::debug!(partition = %record.id, ownership, cut, start, drained_end, end, destroyed, suspended = record.suspended, "recovered log");
     RecoveredLog { record, pieces }
 }
 
-/// Where a log was cut.
+/// The truncation entries recovered for one log.
 struct Cuts(Vec<Entry>);
 
 impl Cuts {
@@ -561,7 +577,8 @@ impl Cuts {
         Cuts(said.iter().filter(is_cut).map(|said| said.entry).collect())
     }
 
-    /// Up to where counts what was written after that cut; all of it if there was no later one.
+    /// Returns the offset below which journal entries written with truncation count `truncations` are still valid;
+    /// `i64::MAX` if no later truncation exists.
     fn first_after(&self, mut cut: u32) -> i64 {
         if planted!(AppendKeepsCut) {
             cut = cut.saturating_sub(1);
@@ -569,7 +586,8 @@ impl Cuts {
         self.0.iter().filter(|later| later.cut > cut).map(|later| later.end_offset).min().unwrap_or(i64::MAX)
     }
 
-    /// Up to where segments count that are of that cut.
+    /// Returns the offset below which segment data written with truncation count `truncations` is still valid;
+    /// `i64::MAX` if no later truncation exists.
     fn of_segments(&self, cut: u32) -> i64 {
         self.0.iter().filter(|later| later.cut > cut).map(|later| later.base_offset).min().unwrap_or(i64::MAX)
     }

@@ -1,4 +1,4 @@
-//! Journals as crashes leave them, built group by group.
+//! Recovery tests on hand-built journals that reproduce the states left by crashes.
 
 use super::*;
 use crate::io::buffer::BLOCK;
@@ -13,14 +13,14 @@ fn entry(ownership: u64, from: i64, to: i64) -> Entry {
     Entry { kind, id: ID, ownership, base_offset: from, end_offset: to, received_s: 0, cut: 0, length: 0, crc: 0 }
 }
 
-/// A journal file that is written as the journal would.
+/// Builds a journal file in the same format as the real journal.
 struct Writer {
     header: FileHeader,
     groups: Vec<Group>,
 }
 
 impl Writer {
-    /// The file `file_sequence`, begun after the group `after`.
+    /// Starts file `file_sequence`, continuing from the commit group `after`.
     fn new(file_sequence: u64, after: Option<&Group>) -> Writer {
         let lineage = Lineage { journal: [1; 16], file_sequence, incarnation: 100 + file_sequence };
         let (last_sequence, last_crc) = after.map_or((0, 0), |group| (group.place.sequence, group.crc));
@@ -28,7 +28,7 @@ impl Writer {
         Writer { header, groups: Vec::new() }
     }
 
-    /// A group with these entries, made when those up to `synced_up_to` were durable.
+    /// Adds a commit group with `entries`, built when the groups up to `synced_up_to` were durable.
     fn group(&mut self, synced_up_to: u64, entries: &[Entry]) -> Group {
         let last = self.groups.last().map(|group| (group.place.sequence, group.crc, group.entries.clone()));
         let (last, previous_crc, previous) =
@@ -41,7 +41,7 @@ impl Writer {
         group
     }
 
-    /// The file without the groups of `lost`.
+    /// Returns the file's contents, with the commit groups whose sequence is in `lost` zeroed.
     fn file(&self, lost: &[u64]) -> Written {
         let mut bytes = self.header.encode().to_vec();
         for group in &self.groups {
@@ -53,14 +53,14 @@ impl Writer {
     }
 }
 
-/// What a journal file holds.
+/// The header and raw bytes of a test journal file.
 struct Written {
     header: FileHeader,
     bytes: Vec<u8>,
 }
 
 impl Written {
-    /// The file on the disk of `io`, by that name.
+    /// Writes the file to the simulated disk as `name`.
     async fn store(self, io: &Io, name: &str) -> JournalFile {
         let path = PathBuf::from(format!("/{name}"));
         let file = io.open(&path, OpenMode::CreateNew).await.expect("a new file");
@@ -72,7 +72,7 @@ impl Written {
     }
 }
 
-/// What `act` comes to on a machine with these journal files.
+/// Runs `act` on a simulated node that has these journal files, and returns its result.
 fn with_files<T: 'static, F: Future<Output = T> + 'static>(
     files: Vec<Written>,
     act: impl FnOnce(Io, Vec<JournalFile>) -> F + 'static,
@@ -88,7 +88,7 @@ fn with_files<T: 'static, F: Future<Output = T> + 'static>(
     })
 }
 
-/// What a start finds in these files, whose checkpoint says `contents`.
+/// Walks `files` as recovery would with the checkpoint `contents`.
 fn walked_after(files: Vec<Written>, contents: Vec<Contents>) -> Walk {
     with_files(files, async move |io, files| {
         io.create_dir(Path::new("/quarantine")).await.expect("a new directory");
@@ -101,12 +101,12 @@ fn walked(files: Vec<Written>) -> Walk {
     walked_after(files, Vec::new())
 }
 
-/// Ends of the entries that were found, in their order.
+/// Returns the end offsets of the accepted entries, in order.
 fn ends(walk: &Walk) -> Vec<i64> {
     walk.groups.iter().flat_map(|group| &group.entries).map(|(entry, _)| entry.end_offset).collect()
 }
 
-/// The pieces in short: the end of each, and whether its records are there.
+/// Replays the entries. Returns each step's end offset and whether it has records, and the recovered log.
 fn replayed(record: LogRecord, said: Vec<Said>, gaps: &[Gap]) -> (Vec<(i64, bool)>, RecoveredLog) {
     let log = replay(record, said, gaps);
     let short = log.pieces.iter().map(|piece| match piece {
@@ -126,15 +126,15 @@ fn a_file_begun_after_a_torn_group_hides_no_later_one() {
     let mut first = Writer::new(1, None);
     first.group(0, &[entry(1, 0, 10)]);
     let torn = first.group(1, &[entry(1, 10, 20)]);
-    // Its header was durable before the group, which the power loss took.
+    // This file's header became durable before the preceding commit group, which the power loss tore.
     let orphan = Writer::new(2, Some(&torn));
-    // The next start goes on from what it found.
+    // The next run continues from the last recovered commit group.
     let mut later = Writer::new(3, Some(&first.groups[0]));
     later.group(1, &[entry(2, 0, 10)]);
     later.group(2, &[entry(2, 10, 15)]);
     later.group(3, &[]);
     let walk = walked(vec![first.file(&[2]), orphan.file(&[]), later.file(&[])]);
-    assert_eq!(walk.corrupt_groups, 0, "what the later start synced says nothing of the torn group");
+    assert_eq!(walk.corrupt_groups, 0, "groups synced by a later run do not make the torn group corrupt");
     assert_eq!(ends(&walk), [10, 10, 15]);
     assert_eq!(walk.last_sequence, 4);
 }
@@ -153,7 +153,7 @@ fn a_group_that_a_later_one_saw_synced_is_corrupt() {
         replayed(LogRecord::new(ID), said.remove(&ID).expect("entries of the partition"), &[])
     };
     assert_eq!(pieces, [(10, true), (20, false), (30, true)]);
-    // Not so where nothing behind it says that it had been.
+    // Without a later group that reports it as synced, the group is only torn.
     let mut file = Writer::new(1, None);
     file.group(0, &[entry(1, 0, 10)]);
     file.group(1, &[entry(1, 10, 20)]);
@@ -168,8 +168,8 @@ fn damage_that_a_checkpoint_knows_hides_nothing_before_it() {
     let entries = vec![said(2, 0..11, true), said(2, 15..20, true)];
     let (pieces, log) = replayed(record, entries, &[]);
     assert_eq!(pieces, [(11, true), (15, false), (20, true)]);
-    assert!(log.record.damaged.is_empty(), "it is marked once more when it is taken over");
-    // Behind everything that is left it is remembered as well: its offsets stay taken.
+    assert!(log.record.damaged.is_empty(), "the range is marked corrupt again when the steps are applied");
+    // A corrupt range after the last record is kept too, so that its offsets are not reused.
     let record = LogRecord { damaged: vec![(2, 3), (11, 15)], drained_end_offset: 11, ..LogRecord::new(ID) };
     let (pieces, log) = replayed(record, Vec::new(), &[]);
     assert_eq!((pieces, log.record.damaged), (vec![(15, false)], vec![(2, 3)]));
@@ -177,10 +177,11 @@ fn damage_that_a_checkpoint_knows_hides_nothing_before_it() {
 
 #[test]
 fn any_whole_copy_will_do() {
-    // The start that wrote the newer copies was cut off before its checkpoint, and the older are damaged since.
+    // The startup that wrote the newer copies was interrupted before its checkpoint, and an older copy has since been
+    // corrupted.
     let entries = vec![said(1, 0..10, false), said(1, 10..20, true), said(2, 0..10, true)];
     assert_eq!(replayed(LogRecord::new(ID), entries, &[]).0, [(10, true), (20, true)]);
-    // But never one of before the checkpoint.
+    // A copy from an owner epoch before the checkpoint's is never used.
     let record = LogRecord { ownership: 2, ..LogRecord::new(ID) };
     let entries = vec![said(1, 0..10, true), said(2, 0..10, false)];
     assert_eq!(replayed(record, entries, &[]).0, [(10, false)]);
@@ -193,9 +194,9 @@ fn an_end_that_lost_groups_may_have_moved_is_not_proved() {
     let is_suspended = |entries, gaps: &[Gap]| replayed(LogRecord::new(ID), entries, gaps).1.record.suspended;
     assert!(is_suspended(vec![said(0, 4)], &[gap(0)]));
     assert!(!is_suspended(vec![said(0, 4), said(0, 6)], &[gap(0)]), "the partition's next entry was found");
-    assert!(is_suspended(vec![said(0, 4), said(1, 6)], &[gap(0)]), "another journal counts by itself");
+    assert!(is_suspended(vec![said(0, 4), said(1, 6)], &[gap(0)]), "an entry in another journal proves nothing");
     let moved = LogRecord { ownership: 2, ..LogRecord::new(ID) };
-    assert!(!replayed(moved, Vec::new(), &[gap(0)]).1.record.suspended, "it had left that journal before");
+    assert!(!replayed(moved, Vec::new(), &[gap(0)]).1.record.suspended, "the partition had already left that journal");
 }
 
 #[test]
@@ -214,9 +215,9 @@ fn a_file_whose_header_and_first_group_are_lost_is_found_by_its_other_groups() {
         let sought = async |sequence| any_group(&files[0].pieces, |lineage| lineage.file_sequence == sequence).await;
         (sought(4).await.expect("readable"), sought(5).await.expect("readable"))
     });
-    let (Some(header), None) = found else { panic!("that file is the fourth, and no other") };
-    assert_eq!((header.lineage, header.last_sequence), (first.header.lineage, 1), "two groups are whole");
-    // Nothing after the lost group is lost with it, and the one after it says what it held.
+    let (Some(header), None) = found else { panic!("the file must match sequence 4 only") };
+    assert_eq!((header.lineage, header.last_sequence), (first.header.lineage, 1), "two commit groups are intact");
+    // The groups after the lost one survive, and the first of them lists the lost group's entries.
     let walk = walked(vec![Written { header, ..lost() }]);
     assert_eq!((walk.groups.len(), walk.last_sequence), (2, 3));
 }
@@ -234,8 +235,8 @@ fn a_file_that_must_be_there_and_is_not_is_missed() {
     };
     assert_eq!(missing(&[4, 5], &[contents(4, false)]), []);
     assert_eq!(missing(&[5, 7], &[contents(4, false)]), [4, 6]);
-    assert_eq!(missing(&[], &[contents(4, false)]), [4], "it was begun before the checkpoint was written");
-    assert_eq!(missing(&[], &[contents(4, true)]), [], "a clean stop begins none");
+    assert_eq!(missing(&[], &[contents(4, false)]), [4], "the file was started before the checkpoint was written");
+    assert_eq!(missing(&[], &[contents(4, true)]), [], "a clean shutdown starts no new file");
     assert_eq!(missing(&[], &[]), [], "a journal without a checkpoint has acknowledged nothing");
 }
 
@@ -245,26 +246,26 @@ fn a_group_in_the_first_place_of_another_file_does_not_make_that_file_its_own() 
     let first = real.group(0, &[entry(1, 0, 10)]);
     let stray = real.group(1, &[entry(1, 10, 20)]);
     real.group(2, &[entry(1, 20, 30)]);
-    // What was meant for the second place of the one is in the first place of the other, a free one.
+    // The real file's second group was misdirected to the first position of a free file.
     let mut bytes = Writer::new(2, Some(&first)).file(&[]).bytes.to_vec();
     bytes.truncate(FILE_GROUPS_START as usize);
     bytes.extend_from_slice(&stray.bytes);
     let bytes = Bytes::from(bytes);
     let header = header_of(&bytes, |_| true).expect("a header");
-    assert_eq!(header.lineage.file_sequence, 5, "so it looks at first");
+    assert_eq!(header.lineage.file_sequence, 5, "the free file appears to have the real file's sequence");
     let files = vec![Written { header, bytes: bytes.to_vec() }, real.file(&[2])];
     let (kept, doubles) = with_files(files, async |_, files| {
         let (kept, doubles) = without_doubles(files).await.expect("readable");
         (kept.iter().map(|file| file.header.last_sequence).collect::<Vec<_>>(), doubles.len())
     });
-    assert_eq!((kept, doubles), (vec![0], 1), "the one with two whole groups, not the one with one");
+    assert_eq!((kept, doubles), (vec![0], 1), "the file with more intact groups is kept");
 }
 
 #[test]
 fn a_later_group_in_the_midst_of_a_corrupt_one_hides_none_between() {
     let mut file = Writer::new(1, None);
     file.group(0, &[entry(1, 0, 10)]);
-    // Large enough to hold another.
+    // A commit group large enough for another to fit inside it.
     let wide: Vec<Entry> = (0..150).map(|index| entry(1, 10 + index, 11 + index)).collect();
     file.group(1, &wide);
     file.group(2, &[entry(1, 160, 170)]);
@@ -292,7 +293,7 @@ fn of_what_is_in_a_segment_nothing_is_kept_but_that_it_was() {
     let contents = Contents { generation: 1, start, logs: BTreeMap::from([(ID, record.clone())]) };
     let walk = walked_after(vec![file.file(&[])], vec![contents]);
     assert_eq!(ends(&walk), [30]);
-    assert_eq!(walk.in_segments[&ID].0, 3, "the newest of them, which proves the end that was lost before it");
+    assert_eq!(walk.in_segments[&ID].0, 3, "the newest drained entry is kept, to verify the log end after earlier losses");
     let mut said = BTreeMap::new();
     collect_entries(0, walk, &mut said);
     assert_eq!(replayed(record, said.remove(&ID).expect("entries of the partition"), &[]).0, [(30, true)]);
@@ -307,6 +308,6 @@ fn a_file_is_read_in_pieces_and_a_group_across_two_of_them_is_whole() {
     }
     let written = file.file(&[]);
     let len = written.bytes.len();
-    assert!(len > 2 * crate::limits::JOURNAL_READ_BYTES, "{len} bytes are several pieces");
+    assert!(len > 2 * crate::limits::JOURNAL_READ_BYTES, "{len} bytes must span several read windows");
     assert_eq!(walked(vec![written]).last_sequence, 16);
 }

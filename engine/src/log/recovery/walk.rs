@@ -1,7 +1,8 @@
-//! The walk through a journal's files: which of its groups count.
+//! Walks a journal's files in order and decides which commit groups to accept.
 //!
-//! A group that is bad is *corrupt* if something later of the same journal says that it had been synced, and *torn*
-//! otherwise. Of what counts only that is kept which is in no segment yet: the rest is as large as the journal.
+//! An invalid group is *corrupt* if something later in the same journal shows that it had been synced, and *torn*
+//! otherwise. Only the payloads of undrained entries are kept in memory, because the rest can be as large as the
+//! journal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,13 +20,13 @@ use crate::limits::GROUP_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind, FILE_GROUPS_START, Group};
 
-/// What a group may have besides its payload: its own directory and the previous one's.
+/// Size allowance for a commit group beyond its payload: its own entry directory and the copy of the previous one.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;
 
-/// What a journal's own checkpoint says of each partition.
+/// Each partition's drained end according to the journal's own checkpoint.
 pub(super) struct Drained(BTreeMap<PartitionId, End>);
 
-/// A log's drained end, with its ownership and the last cut before it.
+/// A log's checkpointed drained end offset, with its owner epoch and truncation count.
 #[derive(Clone, Copy)]
 struct End {
     ownership: u64,
@@ -34,7 +35,7 @@ struct End {
 }
 
 impl Drained {
-    /// Of the generations of a checkpoint, newest first.
+    /// Collects the drained ends from a journal's checkpoint generations, given newest first.
     pub(super) fn new(contents: &[Contents]) -> Drained {
         let mut ends: BTreeMap<PartitionId, End> = BTreeMap::new();
         for record in contents.iter().flat_map(|contents| contents.logs.values()) {
@@ -50,7 +51,7 @@ impl Drained {
     fn state(&self, entry: &Entry) -> State {
         match self.0.get(&entry.id) {
             Some(end) if entry.ownership < end.ownership => State::Void,
-            // What was written after a later cut is in no segment that the checkpoint knows.
+            // An entry written after a later truncation is not in any checkpointed segment.
             Some(end) if entry.ownership == end.ownership && entry.end_offset <= end.offset && entry.cut <= end.cut => {
                 match entry.kind {
                     EntryKind::LogStart | EntryKind::Cut => State::Needed,
@@ -63,21 +64,22 @@ impl Drained {
 }
 
 enum State {
-    /// The partition has moved to another journal since.
+    /// The entry is from an earlier owner epoch: the partition has since moved to another journal.
     Void,
     InSegment,
     Needed,
 }
 
-/// What the walk found.
+/// The accepted and lost commit groups found by walking one journal.
 #[derive(Default)]
 pub(super) struct Walk {
-    /// Groups that count, with the entries that are needed and their payloads.
+    /// The accepted commit groups that have entries to replay.
     pub(super) groups: Vec<Accepted>,
-    /// Of each partition the newest entry that is in a segment, and its group's sequence.
+    /// Each partition's newest already drained entry, with its commit group's sequence number.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
     pub(super) lost: Vec<Lost>,
-    /// Sequences of corrupt groups of which nothing is known; of many in a row the last ones.
+    /// Sequence numbers of corrupt commit groups with unknown contents. Of a consecutive series, only the last ones are
+    /// listed.
     pub(super) unknown: Vec<u64>,
     pub(super) corrupt_groups: u64,
     pub(super) last_sequence: u64,
@@ -85,43 +87,43 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    /// Groups may have followed the last one that counts, and nothing says what they held.
+    /// Records that commit groups with unknown contents may have followed the last accepted one.
     pub(super) fn lose_end(&mut self) {
         self.unknown.push(self.last_sequence + 1);
         self.corrupt_groups += 1;
     }
 }
 
-/// A group that counts.
+/// A valid commit group, reduced to the entries that must be replayed.
 pub(super) struct Accepted {
     pub(super) sequence: u64,
     pub(super) entries: Vec<(Entry, Bytes)>,
 }
 
-/// An entry of a corrupt group.
+/// An entry of a corrupt commit group, known from the next group's copy of the entry directory.
 pub(super) struct Lost {
     pub(super) sequence: u64,
     pub(super) entry: Entry,
-    /// Its payload, if that is whole: a fault has hit another part of the group.
+    /// The payload, if it is intact because the corruption is elsewhere in the commit group.
     pub(super) bytes: Option<Bytes>,
 }
 
-/// Where the last group that was accepted in a file ends.
+/// The position just after the last accepted commit group in a file.
 #[derive(Clone, Copy)]
 struct FileEnd<'a> {
     file: &'a JournalFile,
     position: usize,
 }
 
-/// Goes through a journal's files in their order.
+/// The state of a walk through a journal's files.
 struct Walker<'a> {
     drained: &'a Drained,
     found: Walk,
-    /// In the last file that was read; after it there may be others, which are passed over.
+    /// The end of the accepted groups in the last file that was read. Later files may have been skipped.
     end: Option<FileEnd<'a>>,
 }
 
-/// Accepts what counts of the files' groups; a torn one is kept aside in `quarantine`, if there is one.
+/// Walks `files` and collects their valid commit groups. A torn group is copied to `quarantine`, if that is given.
 pub(super) async fn walk(
     io: &Io,
     files: &[JournalFile],
@@ -133,18 +135,19 @@ pub(super) async fn walk(
         if index == 0 {
             (walker.found.last_sequence, walker.found.last_crc) = (file.header.last_sequence, file.header.last_crc);
         } else if !walker.enters(&files[index..]).await? {
-            // Of a life whose last groups were lost with the power. A later start may have begun files after it.
-            tracing::debug!(name = file.name, header = ?file.header, "a journal file is passed over");
+            // This file follows groups that were lost in a power failure. A later run may have written further files.
+            tracing::debug!(name = file.name, header = ?file.header, "skipping a journal file that follows an incomplete write");
             continue;
         }
         let torn = walker.read_file(file, &files[index + 1..]).await?;
         let (name, header, last_sequence) = (&file.name, file.header, walker.found.last_sequence);
-        tracing::debug!(name, ?header, last_sequence, torn, "a journal file was read");
+        tracing::debug!(name, ?header, last_sequence, torn, "read journal file");
         if let (Some(position), Some(quarantine)) = (torn, quarantine) {
             match keep_aside(io, file, position, quarantine).await {
                 Err(error) if DiskFault::lack(&error).is_some() => {
-                    // Nothing that was acknowledged: a disk that is full is not to keep the broker from starting for it.
-                    tracing::warn!(name = file.name, "what may be a torn group could not be kept aside: {error}");
+                    // The data was never acknowledged, so a full disk must not prevent startup here.
+                    tracing::warn!(name = file.name, "cannot save an incomplete journal write to the quarantine directory; continuing without \
+                         the copy: {error}");
                 }
                 result => result?,
             }
@@ -156,7 +159,7 @@ pub(super) async fn walk(
     {
         tracing::error!(
             name = end.file.name,
-            "the journal's end cannot be read, or is cut off: nobody knows what was synced there"
+            "the end of the journal is unreadable or truncated; acknowledged records may be lost"
         );
         walker.found.lose_end();
     }
@@ -165,11 +168,12 @@ pub(super) async fn walk(
 }
 
 impl<'a> Walker<'a> {
-    /// Goes on to the first of these files; false if what lies between shows that it was never acknowledged.
+    /// Continues the walk into the first of `files`. Returns false if that file follows a torn commit group, so that
+    /// nothing in it was acknowledged.
     async fn enters(&mut self, files: &[JournalFile]) -> io::Result<bool> {
         let header = &files[0].header;
         if header.last_sequence < self.found.last_sequence {
-            // An earlier recovery accepted no further than this.
+            // An earlier recovery stopped at this group, so discard the later ones.
             self.found.groups.retain(|group| group.sequence <= header.last_sequence);
             self.found.in_segments.retain(|_, (sequence, _)| *sequence <= header.last_sequence);
             self.found.lost.retain(|lost| lost.sequence <= header.last_sequence);
@@ -177,7 +181,8 @@ impl<'a> Walker<'a> {
             if evidence(files).await?.max(header.synced_up_to) <= self.found.last_sequence {
                 return Ok(false);
             }
-            // The last groups of the file before are corrupt: the first group here may know of the last.
+            // The previous file's last groups are corrupt. This file's first group may list the entries of the very
+            // last one.
             let first = files[0].after(FILE_GROUPS_START as usize, header.last_sequence).await?.next;
             let witness = first.map(|(_, group)| group);
             self.lose(self.end, witness.as_ref(), header.last_sequence + 1).await?;
@@ -186,8 +191,8 @@ impl<'a> Walker<'a> {
         Ok(true)
     }
 
-    /// Accepts the groups of a file. Gives the position of a group that was begun and is neither whole nor
-    /// proved to have been synced.
+    /// Accepts the commit groups of `file`. Returns the position of a torn group: one that was started, is invalid, and
+    /// is not known to have been synced.
     async fn read_file(&mut self, file: &'a JournalFile, later: &[JournalFile]) -> io::Result<Option<usize>> {
         let mut position = FILE_GROUPS_START as usize;
         while position < file.pieces.len() {
@@ -198,12 +203,12 @@ impl<'a> Walker<'a> {
                 continue;
             }
             if later.first().is_some_and(|next| next.header.last_sequence == self.found.last_sequence) {
-                // The next file begins with just what was accepted here: this one ends.
+                // The next file continues exactly from the last accepted group, so this file is finished.
                 return Ok(None);
             }
             let after = file.after(position + BLOCK, self.found.last_sequence).await?;
             if let Some((at, group)) = after.next.as_ref().filter(|(_, group)| self.follows(group)) {
-                // A group's sequence leaves no doubt: where the next one follows, there was none between.
+                // The sequence numbers are consecutive, so no group is missing in between.
                 position = at + group.bytes.len();
                 self.accept(group);
                 continue;
@@ -226,8 +231,8 @@ impl<'a> Walker<'a> {
         Ok(None)
     }
 
-    /// Whether a group may have stood at `end`, in blocks that cannot be read or are cut off. A torn one can be read, and is
-    /// known by what it says.
+    /// Returns true if unreadable or truncated blocks at `end` may have held a commit group. A torn group, by contrast,
+    /// is readable and can be recognized.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
         let here = end.file.pieces.at(end.position, BLOCK).await?;
         let begun = Group::begun(&here, end.file.header.lineage);
@@ -256,19 +261,20 @@ impl<'a> Walker<'a> {
             }
         }
         if !needed.is_empty() {
-            // In memory of its own: a partition that is taken over gives it back, whatever else was read with it.
+            // Copy each payload, so that its memory is freed when its partition is recovered, independently of the read
+            // buffer.
             let entries = needed.into_iter().map(|(entry, bytes)| (entry, Bytes::copy_from_slice(&bytes))).collect();
             self.found.groups.push(Accepted { sequence, entries });
         }
     }
 
-    /// The groups up to `next` are corrupt; `witness` is the first whole one after them, the first of them should be at
-    /// `place`.
+    /// Records the commit groups between the last accepted one and `next` as corrupt. `witness` is the first valid
+    /// group after them, and `location` is where the first corrupt one should start.
     async fn lose(&mut self, place: Option<FileEnd<'_>>, witness: Option<&Group>, next: u64) -> io::Result<()> {
         let from = self.found.last_sequence + 1;
         let witness = witness.filter(|group| group.place.sequence == next);
-        tracing::error!(from, next, "journal groups that had been synced are corrupt");
-        // Of those that are unknown only the last matters, and there may be any number.
+        tracing::error!(from, next, "journal data that had been flushed to disk is corrupt; acknowledged records may be lost");
+        // There can be any number of unknown groups, and only the last one matters.
         for sequence in from.max(next.saturating_sub(2))..next {
             let witness = witness.filter(|_| sequence + 1 == next);
             if planted!(IgnorePreviousDirectory) && witness.is_some() {

@@ -6,22 +6,22 @@ use bytes::Bytes;
 
 use crate::record::batch::batches;
 
-/// The payload of one journal entry: whole batches.
+/// Consecutive, complete record batches in memory: the payload of one journal entry.
 #[derive(Debug, Clone)]
 pub(crate) struct Chunk {
-    /// Its first offset.
+    /// The offset of the chunk's first record.
     pub base_offset: i64,
-    /// One past its last offset.
+    /// One past the offset of the chunk's last record.
     pub end_offset: i64,
-    /// Its batches.
+    /// The encoded record batches.
     pub bytes: Bytes,
-    /// The journal file that holds it.
+    /// Sequence number of the journal file that holds the chunk.
     pub file_sequence: u64,
-    /// When the broker received the newest of them, in seconds since 1970.
+    /// When the broker received the newest batch, in seconds since the Unix epoch.
     pub received_s: u32,
 }
 
-/// The batches that reach `offsets.start`, up to the one that reaches `offsets.end`.
+/// Returns the part of `bytes` with the batches whose last offset lies in `offsets`.
 pub(crate) fn batches_in(bytes: &Bytes, offsets: Range<i64>) -> Bytes {
     let (mut from, mut to) = (0, 0);
     for batch in batches(bytes).map_while(Result::ok).take_while(|batch| batch.last_offset() < offsets.end) {

@@ -13,20 +13,20 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 
-/// Where in a partition's directory batches lie.
+/// The location, in a segment file, of batches that bypassed the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// The base offset that names the segment.
+    /// The base offset of the segment.
     pub segment: i64,
-    /// The position in its file of batches.
+    /// Byte position of the first batch in the segment's `.log` file.
     pub position: u64,
-    /// Their bytes.
+    /// Total length of the batches, in bytes.
     pub length: u32,
-    /// CRC-32C over them.
+    /// CRC-32C of the batches' bytes.
     pub crc: u32,
 }
 
-/// Its bytes in a journal entry.
+/// Encoded size of an extent in a journal entry.
 const EXTENT_ENTRY_BYTES: usize = 24;
 
 impl Extent {
@@ -49,12 +49,13 @@ impl Extent {
         })
     }
 
-    /// Its batches, from the segment in the partition's directory; `None` if they are not whole any more.
+    /// Reads the extent's batches from the partition directory `dir`. Returns `None` if they are missing or corrupt.
     pub(crate) async fn read(&self, io: &Io, dir: &Path, id: PartitionId) -> io::Result<Option<Bytes>> {
         let path = Segment::new(self.segment).log_path(dir);
         let file = match io.open(&path, OpenMode::Read).await {
             Err(error) if DiskFault::is_of_file(&error) => {
-                tracing::error!(partition = %id, extent = ?self, "batches written past the journal are lost: {error}");
+                tracing::error!(partition = %id, extent = ?self, "cannot open the segment that holds batches written with journal bypass; these batches are \
+                     lost: {error}");
                 return Ok(None);
             }
             file => file?,
@@ -62,7 +63,7 @@ impl Extent {
         let start = self.position - self.position % BLOCK as u64;
         let from = (self.position - start) as usize;
         let to = from + self.length as usize;
-        // What cannot be read comes as zeros, and does not match.
+        // Unreadable blocks are returned as zeros and fail the CRC check.
         let bytes = file.read_around_faults(io, start, round_up(to)).await?.0.freeze();
         let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
         if planted!(NoCrcAtRecovery) && found.is_some() {
@@ -70,7 +71,8 @@ impl Extent {
         }
         let whole = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
         if whole.is_none() {
-            tracing::error!(partition = %id, extent = ?self, "batches that had been written past the journal are damaged");
+            tracing::error!(partition = %id, extent = ?self, "batches written with journal bypass are corrupt in their segment and cannot be recovered from \
+                 this disk");
         }
         Ok(whole)
     }

@@ -1,9 +1,11 @@
-//! Segment files: Kafka's own format, `<base offset in 20 digits>.log`, and beside each its `.index` of runs.
+//! Segment files: `<20-digit base offset>.log` in Kafka's format, each with an `.index` of checksum ranges.
 //!
-//! A segment grows at its end by whole-block writes; the last block is kept in memory and written again with
-//! what follows. A block is only ever rewritten with the same bytes at its front, so that a tear between two
-//! sectors cannot harm what is there. The end of an unsealed segment is what the checkpoint and the journal
-//! say, never what a scan of its bytes finds; a sealed one is cut to its exact length.
+//! A segment is appended to in whole blocks. Its last, partial block is kept in memory and rewritten together with the
+//! next data. A rewritten block always starts with the same bytes as before, so a torn write cannot corrupt existing
+//! data.
+//!
+//! The end of an unsealed segment is defined by the checkpoint and the journal, never by scanning the file. A sealed
+//! segment is truncated to its exact length.
 
 pub(crate) mod chunk;
 pub(crate) mod extent;
@@ -29,74 +31,74 @@ use chunk::Chunk;
 use offset_index::{ENTRY_BYTES, Run};
 use transaction_index::{IndexWrite, Loaded};
 
-/// What a file grows by ahead of its writes is no more than this part of what the disk has left.
+/// A segment preallocates at most the disk's free space divided by this number.
 const AHEAD_PART_OF_FREE: u64 = 16;
 
-/// No segment is larger: `segment.bytes` and a batch's length are 31 bits each.
+/// Upper limit on any segment's size: `segment.bytes` and a batch's length each fit in 31 bits.
 const IMPOSSIBLE_BYTES: u64 = 1 << 33;
 
-/// Flags of a segment in a checkpoint.
+/// Flag bits of a segment's checkpoint encoding.
 const IS_SEALED: u8 = 1;
 const HAS_OPEN_RUN: u8 = 2;
 const NO_PRODUCERS: u8 = 4;
 const HAS_PRODUCERS: u8 = 8;
 const HAS_EXCESS: u8 = 16;
 
-/// What is known of a segment without opening it.
+/// A segment's metadata, which is stored in checkpoints and available without opening its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Segment {
-    /// The offset that names it.
+    /// The first offset that the segment covers, which its files are named after.
     pub base_offset: i64,
-    /// How often compaction has written it anew: its files have this in their names.
+    /// The number of times compaction has rewritten the segment. Part of the file names unless it is 0.
     pub generation: u32,
-    /// One past its last offset.
+    /// One past the last offset that the segment covers.
     pub end_offset: i64,
-    /// Its bytes.
+    /// Total size of the segment's batches, in bytes.
     pub size: u64,
-    /// The first batch's greatest timestamp; rolling by time counts from it.
+    /// The first batch's largest timestamp, from which `segment.ms` is measured; -1 if the segment is empty.
     pub first_timestamp: i64,
-    /// The greatest timestamp.
+    /// The largest record timestamp in the segment, in milliseconds; -1 if there is none.
     pub max_timestamp: i64,
-    /// When the broker received the newest of its batches, in seconds since 1970; 0 if that was never noted.
+    /// When the broker received the newest batch, in seconds since the Unix epoch; 0 if unknown.
     pub received_s: u32,
-    /// When the first of its tombstones and markers may go that compaction has seen, in ms since 1970; `i64::MAX` if there is
-    /// none.
+    /// The earliest delete horizon of the segment's tombstones and markers, in milliseconds since the Unix epoch;
+    /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
-    /// Runs that its index file holds.
+    /// The number of closed checksum ranges, which are the entries of the index file.
     pub runs: u32,
-    /// The last run, which still grows; only of an unsealed segment.
+    /// The last checksum range, which is still growing and not in the index file. Sealing the segment closes it.
     pub open_run: Option<Run>,
-    /// Aborted transactions that its transaction index holds.
+    /// The number of entries in the segment's transaction index.
     pub aborted: u32,
-    /// CRC-32C over their entries.
+    /// CRC-32C of all entries in the transaction index.
     pub aborted_crc: u32,
-    /// The producers that the log knew where it begins.
+    /// Where to find the producer state as of `base_offset`.
     pub producers: SavedProducers,
-    /// Whether it is complete and cut to its length.
+    /// True once the segment is complete and accepts no more batches.
     pub sealed: bool,
-    /// Whether its files go on behind what it holds, because the log was cut there.
+    /// True if the files still have stale data beyond the segment's end, because the log was truncated within it.
     pub has_excess: bool,
 }
 
-/// Where the producers are to be found that a log knew at an offset.
+/// Whether and where a segment has a snapshot of the producer state at its base offset.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum SavedProducers {
-    /// Nobody has noted them: they follow from what is before.
+    /// No snapshot was saved. The state must be rebuilt from earlier segments.
     #[default]
     Unsaid,
-    /// There were none.
+    /// The log had no producer state, so no file is needed.
     None,
-    /// In a file beside the segment, with this CRC-32C.
+    /// The snapshot is in the segment's `.producers` file, which has this CRC-32C.
     InFile(u32),
 }
 
 impl Segment {
-    /// The time of its newest record, in milliseconds: that of the receipt, if no record says one.
+    /// Returns the largest record timestamp in milliseconds, or the receive time if no record has a timestamp.
     pub(super) fn newest_ms(&self) -> i64 {
         if self.max_timestamp >= 0 { self.max_timestamp } else { i64::from(self.received_s) * 1000 }
     }
 
-    /// An empty one.
+    /// Returns the metadata of an empty, unsealed segment that starts at `base_offset`.
     pub(crate) fn new(base_offset: i64) -> Segment {
         Segment {
             base_offset,
@@ -117,27 +119,27 @@ impl Segment {
         }
     }
 
-    /// What tells its files from those of all others in the partition's directory.
+    /// Returns the base offset and generation, which identify the segment's files in the partition directory.
     pub(crate) fn name(&self) -> SegmentName {
         SegmentName { base_offset: self.base_offset, generation: self.generation }
     }
 
-    /// Its file of batches in the partition's directory.
+    /// Returns the path of the segment's `.log` file in the partition directory `dir`.
     pub(crate) fn log_path(&self, dir: &Path) -> PathBuf {
         dir.join(self.name().file("log"))
     }
 
-    /// Its file of runs.
+    /// Returns the path of the segment's `.index` file, which lists its checksum ranges.
     pub(crate) fn index_path(&self, dir: &Path) -> PathBuf {
         dir.join(self.name().file("index"))
     }
 
-    /// Its file of aborted transactions; there is none if it has no such.
+    /// Returns the path of the segment's `.txnindex` file, which exists only if the segment has aborted transactions.
     pub(crate) fn transaction_index_path(&self, dir: &Path) -> PathBuf {
         dir.join(self.name().file("txnindex"))
     }
 
-    /// The file of the producers that the log knew where it begins, if they were noted.
+    /// Returns the path of the segment's `.producers` file, which exists only if a producer snapshot was saved.
     pub(crate) fn producers_path(&self, dir: &Path) -> PathBuf {
         dir.join(self.name().file("producers"))
     }
@@ -174,7 +176,8 @@ impl Segment {
         }
     }
 
-    /// `has_life` says whether the frame tells when its batches were received, and what compaction has done to it.
+    /// Decodes a segment from a checkpoint frame. `has_v5_fields` is true if the format includes the generation,
+    /// receive time and delete horizon.
     pub(super) fn decode(bytes: &mut &[u8], has_life: bool) -> Option<Segment> {
         let mut segment = Segment::new(bytes.try_get_i64_le().ok()?);
         segment.end_offset = bytes.try_get_i64_le().ok()?;
@@ -203,7 +206,8 @@ impl Segment {
         segment.is_possible().then_some(segment)
     }
 
-    /// Whether a broker can have written this of a segment. Who reckons with its figures relies on it.
+    /// Returns true if all values are within the ranges that a broker can write. Later arithmetic on offsets and sizes
+    /// relies on this check.
     fn is_possible(&self) -> bool {
         let is_within = |run: Run| run.end_position() <= self.size && run.end_offset <= self.end_offset;
         is_reachable(self.base_offset)
@@ -213,21 +217,21 @@ impl Segment {
     }
 }
 
-/// What a segment's files are named after.
+/// The parts of a segment's file names that identify it within its partition directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
-    /// See [`Segment::base_offset`].
+    /// The segment's first offset. See [`Segment::base_offset`].
     pub base_offset: i64,
-    /// See [`Segment::generation`].
+    /// The segment's compaction generation. See [`Segment::generation`].
     pub generation: u32,
 }
 
-/// Digits of the base offset in a name.
+/// The number of digits of the zero-padded base offset in a file name.
 const NAME_DIGITS: usize = 20;
 
 impl SegmentName {
-    /// The name of the file with this ending: Kafka's, with the generation behind the offset if there is one, so that
-    /// Kafka's tools read it.
+    /// Returns the segment's file name with `extension`. Follows Kafka's naming; a non-zero generation goes after the
+    /// offset, so that Kafka's tools can still read the file.
     fn file(self, ending: &str) -> String {
         match self.generation {
             0 => format!("{:020}.{ending}", self.base_offset),
@@ -235,7 +239,7 @@ impl SegmentName {
         }
     }
 
-    /// Which segment a file of this name belongs to, and its ending; `None` if it is of none.
+    /// Parses a file name into its segment and extension. Returns `None` if it is not a segment file name.
     pub(crate) fn of(file: &str) -> Option<(SegmentName, &str)> {
         let (digits, rest) = file.split_once('.').filter(|(digits, _)| digits.len() == NAME_DIGITS)?;
         let base_offset = digits.parse().ok()?;
@@ -247,19 +251,19 @@ impl SegmentName {
 
 /// The unsealed segment with its open files.
 pub(crate) struct ActiveSegment {
-    /// What the checkpoint will say of it.
+    /// The segment's current metadata, as the next checkpoint will store it.
     pub segment: Segment,
-    /// Its closed runs, oldest first.
+    /// The closed checksum ranges, oldest first.
     pub runs: Vec<Run>,
-    /// Transactions whose abort markers it holds, in their order.
+    /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
     io: Io,
     dir: PathBuf,
     file: File,
     index: File,
-    /// Runs that are in the index file already.
+    /// The number of `ranges` already written to the index file.
     indexed: usize,
-    /// Aborted transactions that are in their file already.
+    /// The number of `aborted` entries already written to the transaction index file.
     aborted_written: usize,
     /// The bytes of the last, incomplete block.
     partial: Vec<u8>,
@@ -267,7 +271,7 @@ pub(crate) struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// Makes a new segment's files. The caller syncs the directory before it relies on them.
+    /// Creates a new segment's files. The caller must sync the directory before relying on them.
     pub(crate) async fn create(io: &Io, dir: &Path, segment: Segment) -> io::Result<ActiveSegment> {
         let (file, index) = open_files(io, dir, &segment, OpenMode::Create).await?;
         Ok(ActiveSegment {
@@ -285,13 +289,14 @@ impl ActiveSegment {
         })
     }
 
-    /// Opens a segment that an earlier start left unsealed: the last of `segments`, which are all of the log.
+    /// Reopens the last of `segments`, which must be unsealed. All of the log's segments are passed in case the
+    /// transaction index has to be rebuilt.
     pub(crate) async fn reopen(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<ActiveSegment> {
-        let mut segment = *segments.last().expect("there is one to open");
+        let mut segment = *segments.last().expect("the log has a segment to reopen");
         let (file, index) = open_files(io, dir, &segment, OpenMode::ReadWrite).await?;
         let (runs, is_index_whole) = load_or_rebuild_index(io, dir, &segment).await?;
         let Loaded { entries: aborted, in_file } = transaction_index::load_or_rebuild(io, dir, segments).await?;
-        // What is rebuilt is written as a whole, and the next checkpoint knows it.
+        // A rebuilt index is rewritten in full, and the next checkpoint records its checksum.
         let aborted_written = if in_file { aborted.len() } else { 0 };
         (segment.aborted, segment.aborted_crc) = (aborted.len() as u32, transaction_index::checksum(0, &aborted));
         let (partial, intact) = load_last_block(&file, &segment).await?;
@@ -310,13 +315,13 @@ impl ActiveSegment {
             allocated: segment.size,
         };
         if !intact {
-            // Damage stays in the run that has it: what follows starts another one.
+            // Confine the corruption to its checksum range: new batches start another one.
             active.close_run();
         }
         Ok(active)
     }
 
-    /// The write that puts `chunks`, whole batches, after the last one.
+    /// Prepares the write that appends `chunks`, which must hold complete batches.
     pub(crate) fn prepare_append(&self, chunks: &[Bytes]) -> SegmentWrite {
         let added: usize = chunks.iter().map(Bytes::len).sum();
         let mut buffer = Buffer::with_capacity(round_up(self.partial.len() + added));
@@ -329,14 +334,14 @@ impl ActiveSegment {
         SegmentWrite { file: self.file.clone(), growth, position, bytes: buffer.freeze(), partial }
     }
 
-    /// The write that puts the last block, if the segment does not end with a whole one, where it is once more.
+    /// Prepares a write that rewrites the last, partial block. Returns `None` if the segment ends on a block boundary.
     pub(crate) fn prepare_last_block(&self) -> Option<SegmentWrite> {
         (!self.partial.is_empty()).then(|| self.prepare_append(&[]))
     }
 
     fn growth(&self, end: u64) -> Option<Growth> {
-        // Steps grow with the segment, so that a large one is not a heap of small extents, and thousands of partitions with
-        // a few records fill no disk.
+        // The preallocation step grows with the segment, so that large files are not fragmented and thousands of nearly
+        // empty partitions do not fill the disk.
         let step = match end {
             ..SEGMENT_STEP => end.next_power_of_two().max(SMALLEST_SEGMENT),
             _ => SEGMENT_STEP.max((self.segment.size / 4).next_multiple_of(SEGMENT_STEP)).min(64 * SEGMENT_STEP),
@@ -351,7 +356,7 @@ impl ActiveSegment {
         })
     }
 
-    /// The write is complete: the batches are part of the segment.
+    /// Updates the segment's metadata and checksum ranges after `write` has completed.
     pub(crate) fn appended(&mut self, chunks: &[Chunk], write: SegmentWrite) {
         self.partial = write.partial;
         if let Some(growth) = write.growth {
@@ -371,7 +376,7 @@ impl ActiveSegment {
             segment.first_timestamp = time_of(batch, received_s);
         }
         let (end_offset, max_timestamp) = (batch.last_offset() + 1, batch.max_timestamp());
-        // Where compaction has left a gap the run has it: an offset without a run is damage.
+        // A range also covers any compaction gap before its batches, because an uncovered offset means corruption.
         let base_offset = if segment.generation > 0 { segment.end_offset } else { batch.base_offset() };
         let contiguous = segment.open_run.is_some_and(|run| run.end_offset == base_offset);
         if !contiguous || segment.open_run.is_some_and(|run| run.length as usize + batch.total_size() > RUN_BYTES) {
@@ -392,22 +397,24 @@ impl ActiveSegment {
         segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
     }
 
-    /// These are written anew from `position` on. Its last block, which each append writes again, may have been read with the damage.
+    /// Applies a repair of `bytes` at `position` to the cached last block. That block may have been read while corrupt,
+    /// and each append writes it again.
     pub(super) fn on_rewritten(&mut self, position: u64, bytes: &[u8]) {
         let start = self.segment.size - self.partial.len() as u64;
         let own = self.partial.iter_mut().skip(position.saturating_sub(start) as usize);
         own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
     }
 
-    /// Its closed runs are these, since a hole between them was filled. The index is written anew with the next sync.
+    /// Replaces the closed ranges after a repair filled a gap between them. The next sync rewrites the index file.
     pub(super) fn on_hole_filled(&mut self, runs: Vec<Run>) {
         (self.segment.runs, self.runs, self.indexed) = (runs.len() as u32, runs, 0);
     }
 
-    /// It stands for all offsets up to this one, whatever is left of them.
+    /// Extends the segment and its last checksum range to `end_offset`, to cover trailing offsets that compaction
+    /// removed.
     pub(super) fn cover_to(&mut self, end_offset: i64) {
-        let last = self.segment.open_run.as_mut().expect("a segment that was written has a run");
-        assert!(last.end_offset <= end_offset && self.segment.end_offset <= end_offset, "it covers what it holds");
+        let last = self.segment.open_run.as_mut().expect("a non-empty active segment has an open checksum range");
+        assert!(last.end_offset <= end_offset && self.segment.end_offset <= end_offset, "a segment's end offset must not move back");
         (last.end_offset, self.segment.end_offset) = (end_offset, end_offset);
     }
 
@@ -416,24 +423,24 @@ impl ActiveSegment {
         self.segment.runs = self.runs.len() as u32;
     }
 
-    /// Markers that were appended to it ended these transactions.
+    /// Records the transactions ended by newly appended abort markers.
     pub(crate) fn add_aborted(&mut self, aborted: &[AbortedTransaction]) {
         self.aborted.extend_from_slice(aborted);
         self.segment.aborted = self.aborted.len() as u32;
         self.segment.aborted_crc = transaction_index::checksum(self.segment.aborted_crc, aborted);
     }
 
-    /// What its runs and aborted transactions take in memory.
+    /// Returns the memory used by the checksum ranges and aborted transactions, in bytes.
     pub(super) fn index_bytes(&self) -> usize {
         self.runs.capacity() * size_of::<Run>() + self.aborted.capacity() * size_of::<AbortedTransaction>()
     }
 
-    /// Whether it has aborted transactions that are in no file yet.
+    /// Returns true if some aborted transactions have not been written to the transaction index file.
     pub(crate) fn has_unwritten(&self) -> bool {
         self.aborted_written < self.aborted.len()
     }
 
-    /// What makes the batches, their closed runs and their aborted transactions durable as they are now.
+    /// Prepares a flush of the current batches, closed checksum ranges and aborted transactions.
     pub(crate) fn prepare_sync(&self) -> SegmentSync {
         SegmentSync {
             file: self.file.clone(),
@@ -467,57 +474,59 @@ impl ActiveSegment {
         Some((position as u64, buffer.freeze()))
     }
 
-    /// Whether the next sync makes a file, whose name is to be durable too.
+    /// Returns true if the next sync creates the transaction index file, so that the directory must be synced too.
     pub(crate) fn makes_transaction_index(&self) -> bool {
         self.aborted_written == 0 && !self.aborted.is_empty()
     }
 
-    /// The sync is complete.
+    /// Records that `sync` has completed.
     pub(crate) fn synced(&mut self, sync: &SegmentSync) {
         self.indexed = sync.runs;
         self.aborted_written = sync.aborted;
     }
 
-    /// What seals the segment: no batch follows any more, both files are cut to their exact length. It
-    /// counts as sealed when the checkpoint says so.
+    /// Prepares the final flush, which also truncates the files to their exact lengths. No batch may be appended
+    /// afterwards. The seal becomes permanent when a checkpoint records it.
     pub(crate) fn prepare_seal(&mut self) -> SegmentSync {
         self.close_run();
         let cut = Some((self.segment.size, (self.runs.len() * ENTRY_BYTES) as u64));
         SegmentSync { cut, transactions: self.transactions_write(true), ..self.prepare_sync() }
     }
 
-    /// What gives back the room that the file has for more batches: then it ends where they do, and Kafka's tools read it.
+    /// Returns the file and the length to truncate it to in order to release preallocated space, or `None` if there is
+    /// no such space. Kafka's tools can read the trimmed file.
     pub(super) fn prepare_trim(&mut self) -> Option<(File, u64)> {
         let has_room = std::mem::replace(&mut self.allocated, self.segment.size) > self.segment.size;
         has_room.then(|| (self.file.clone(), self.segment.size))
     }
 
-    /// The file of batches, for reading.
+    /// Returns the segment's open `.log` file.
     pub(crate) fn file(&self) -> &File {
         &self.file
     }
 }
 
-/// The time by which a batch makes a segment old, in milliseconds: that of its receipt, if its records say none.
+/// Returns the time used for `segment.ms`, in milliseconds: the batch's largest timestamp, or its receive time if it
+/// has none.
 pub(super) fn time_of(batch: &BatchView<'_>, received_s: u32) -> i64 {
     if batch.max_timestamp() >= 0 { batch.max_timestamp() } else { i64::from(received_s) * 1000 }
 }
 
-/// By what a segment's file grows before a write.
+/// The disk space to allocate for a segment file before a write.
 struct Growth {
     io: Io,
     dir: PathBuf,
     from: u64,
-    /// Where the write ends.
+    /// The file position at which the write ends.
     needed: u64,
-    /// Beyond that, for writes to come.
+    /// The preferred end of the allocation, including space for later writes.
     wanted: u64,
-    /// How far it was.
+    /// The end of the space actually allocated.
     allocated: Cell<u64>,
 }
 
 impl Growth {
-    /// Takes what the write needs. What writes to come need it takes only from a disk that has much more.
+    /// Allocates the space that the write needs. Allocates ahead only if the disk has plenty of free space.
     async fn take(&self, file: &File) -> io::Result<()> {
         let ahead = self.wanted - self.needed;
         let has_plenty = |space: DiskSpace| {
@@ -527,7 +536,7 @@ impl Growth {
         let has_plenty = self.io.disk_space(&self.dir).await.is_ok_and(has_plenty);
         let end = if has_plenty { self.wanted } else { self.needed };
         let end = match file.allocate(self.from, end - self.from).await {
-            // Others may have taken it meanwhile.
+            // The free space may have been used since the check.
             Err(error) if end > self.needed && DiskFault::lack(&error) == Some(Lack::Space) => {
                 file.allocate(self.from, self.needed - self.from).await?;
                 self.needed
@@ -539,7 +548,7 @@ impl Growth {
     }
 }
 
-/// A write to a segment, to be run while the segment may be read.
+/// A prepared segment write. It does not borrow the segment, so reads can continue while it runs.
 pub(crate) struct SegmentWrite {
     file: File,
     growth: Option<Growth>,
@@ -549,14 +558,16 @@ pub(crate) struct SegmentWrite {
 }
 
 impl SegmentWrite {
-    /// Writes. Nothing is durable by it.
+    /// Allocates space and writes the batches, without flushing.
     pub(crate) async fn run(&self) -> io::Result<()> {
         self.make_room().await?;
         self.file.write_at(self.position, self.bytes.clone()).await
     }
 
-    /// Writes, and flushes what was written. Where it fails, a write alone tells whether the blocks take none, which is the
-    /// file's fault, or the flush has failed; its success is not believed.
+    /// Writes and flushes the batches.
+    ///
+    /// On failure, a plain write is tried to tell bad blocks in this file from a failed flush. An error is returned
+    /// even if that write succeeds.
     pub(crate) async fn run_durable(&self) -> io::Result<()> {
         self.make_room().await?;
         let Err(error) = self.file.write_durable_at(self.position, self.bytes.clone()).await else { return Ok(()) };
@@ -577,17 +588,17 @@ impl SegmentWrite {
     }
 }
 
-/// What has become of a segment's indexes by a flush. They can be made again from the batches.
+/// The outcome of writing a segment's indexes during a flush. Indexes can be rebuilt from the batches.
 pub(crate) enum Indexes {
-    /// They say what the segment holds.
+    /// The indexes are up to date on disk.
     Written,
-    /// There was no room for them: they wait for the next flush.
+    /// The disk is full, so the indexes are left for the next flush.
     Later,
-    /// They cannot be written.
+    /// The index files cannot be written because of this error.
     Lost(io::Error),
 }
 
-/// A flush of a segment, to be run while the segment may be read.
+/// A prepared segment flush. It does not borrow the segment, so reads can continue while it runs.
 pub(crate) struct SegmentSync {
     file: File,
     index: File,
@@ -599,10 +610,11 @@ pub(crate) struct SegmentSync {
 }
 
 impl SegmentSync {
-    /// Flushes. An error of a flush voids what was not durable before; it is not tried again.
+    /// Writes the pending index entries and flushes the segment's files. A failed flush must not be retried, because
+    /// unflushed data may have been discarded.
     ///
     /// # Errors
-    /// Also if there is no room for the indexes of a segment that is being sealed.
+    /// On an I/O error, or if the disk has no space for the indexes of a segment that is being sealed.
     pub(crate) async fn run(&self) -> io::Result<Indexes> {
         let indexes = match self.write_indexes().await {
             Err(error) if DiskFault::is_of_file(&error) => Indexes::Lost(error),
@@ -631,7 +643,7 @@ impl SegmentSync {
     }
 }
 
-/// Cuts the files of a sealed segment to what it holds.
+/// Durably truncates a sealed segment's `.log` and `.index` files to the lengths in its metadata.
 pub(super) async fn cut_files(io: &Io, dir: &Path, segment: &Segment) -> io::Result<()> {
     let (file, index) = open_files(io, dir, segment, OpenMode::ReadWrite).await?;
     file.truncate(segment.size).await?;
@@ -645,15 +657,15 @@ async fn open_files(io: &Io, dir: &Path, segment: &Segment, mode: OpenMode) -> i
     Ok((file, open_alone(io, &segment.index_path(dir), OpenMode::Create).await?))
 }
 
-/// Opens a file to be written, when nobody else writes it any more: a write of a process that was killed may still be in
-/// the kernel's hands, and would put the zeros after its end over what is written now.
+/// Opens a file for writing and waits for its lock. A killed process may still have a write in flight, whose zero
+/// padding would overwrite new data.
 pub(super) async fn open_alone(io: &Io, path: &Path, mode: OpenMode) -> io::Result<File> {
     let file = io.open(path, mode).await?;
     journal::lock(io, &file).await?;
     Ok(file)
 }
 
-/// The bytes of the last, incomplete block, and whether the open run matches its checksum.
+/// Reads the segment's last, partial block. Also returns whether the open checksum range is intact.
 async fn load_last_block(file: &File, segment: &Segment) -> io::Result<(Vec<u8>, bool)> {
     let block_start = segment.size - segment.size % BLOCK as u64;
     let from = segment.open_run.map_or(block_start, |run| run.position.min(block_start));
@@ -672,40 +684,41 @@ fn lacking(segment: &Segment) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!(
-            "segment {:020} is shorter than the {} bytes that the checkpoint names",
+            "segment {:020} is shorter than the {} bytes recorded in the checkpoint",
             segment.base_offset, segment.size
         ),
     )
 }
 
-/// Whether the segment's index file holds all of its closed runs.
+/// Returns true if the segment's index file has valid entries for all its closed checksum ranges.
 ///
 /// # Errors
-/// If there is a lack of something.
+/// On resource exhaustion.
 pub(crate) async fn is_index_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
     Ok(is_whole(segment, &read_index(io, dir, segment).await?))
 }
 
-/// An index that was written with a hole is not: its batches may have been repaired since.
+/// Returns true if `entries` are valid and cover the closed part of the segment without gaps. An index written with a
+/// gap is not intact, because its batches may have been repaired since.
 fn is_whole(segment: &Segment, entries: &[Option<Run>]) -> bool {
     let follow =
         |position, entry: &Option<Run>| entry.filter(|run| run.position == position).map(|run| run.end_position());
     entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_runs())
 }
 
-/// The closed runs of a segment, from its index file; where that is damaged, gone or cannot be read, rebuilt from batches
-/// that pass their own CRC and follow each other.
+/// Loads a segment's closed checksum ranges from its index file. Missing, corrupt or unreadable entries are rebuilt
+/// from the batches that pass their own CRC and are in offset order.
 pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Run>> {
     load_or_rebuild_index(io, dir, segment).await.map(|(runs, _)| runs)
 }
 
-/// As [`load_index`], and whether the file has them all.
+/// Like [`load_index`], and also returns whether the index file was intact.
 async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<(Vec<Run>, bool)> {
     let runs = read_index(io, dir, segment).await?;
     if is_whole(segment, &runs) {
         return Ok((runs.into_iter().flatten().collect(), true));
     }
-    tracing::warn!(segment = segment.base_offset, dir = %dir.display(), "the offset index is damaged; rebuilding it from the batches");
+    tracing::warn!(segment = segment.base_offset, dir = %dir.display(), "the offset index is missing or corrupt; rebuilding it from the segment's batches");
     let mut runs = rebuild_index(io, dir, segment, &runs).await?;
     let end = segment.end_of_closed_runs();
     if let Some(last) = runs.last_mut().filter(|last| segment.generation > 0 && last.end_position() == end) {
@@ -714,7 +727,7 @@ async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
     Ok((runs, false))
 }
 
-/// The entries of a segment's index file; none for those that are damaged.
+/// Reads the entries of a segment's index file, with `None` for each corrupt entry.
 pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Option<Run>>> {
     if segment.runs == 0 {
         return Ok(Vec::new());
@@ -725,13 +738,13 @@ pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
         Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
         Err(error) => return Err(error),
     };
-    // One stands for all that lie beyond the file's end.
+    // A single `None` represents all entries beyond the end of the file.
     let entries = (segment.runs as usize).min(read.len() / ENTRY_BYTES + 1);
     let mut runs = Vec::with_capacity(entries);
     let (mut position, mut offset) = (0, segment.base_offset);
     for index in 0..entries {
         let entry = read.get(index * ENTRY_BYTES..).and_then(Run::decode);
-        // The entries of a misplaced page may pass their checksums.
+        // Entries from a misdirected write can have valid checksums, so check that they fit this segment.
         let entry = entry.filter(|run| run.position >= position && run.end_position() <= segment.size);
         let entry = entry.filter(|run| run.base_offset >= offset && run.end_offset <= segment.end_offset);
         (position, offset) = entry.map_or((position, offset), |run| (run.end_position(), run.end_offset));
@@ -740,7 +753,7 @@ pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
     Ok(runs)
 }
 
-/// Fills the holes of an index by walking the batches between the entries that are whole.
+/// Rebuilds the missing parts of an index by scanning the batches between the valid entries in `known`.
 pub(super) async fn rebuild_index(
     io: &Io,
     dir: &Path,
@@ -768,8 +781,11 @@ pub(super) async fn rebuild_index(
     Ok(runs)
 }
 
-/// Adds runs of the batches in this range of the file that are whole and follow each other from `offset` on. Reads a part of
-/// it at a time, or a batch that is longer. If the segment `has_gaps` of compaction, runs have them.
+/// Scans the byte range `hole` and appends checksum ranges for its batches, stopping at the first that is corrupt or
+/// out of offset order. `offset` is the first expected offset.
+///
+/// Reads `DISK_READ_BYTES` at a time, or one batch if that is larger. With `has_gaps`, the ranges also cover the
+/// offsets that compaction removed.
 async fn walk_hole(
     io: &Io,
     file: &File,
@@ -800,7 +816,7 @@ async fn walk_hole(
             add_to_runs(runs, known, position + taken, base_offset, &batch);
             taken += batch.total_size() as u64;
         }
-        // What the file or the hole does not hold as a whole ends the walk.
+        // A batch that extends beyond the file or the hole ends the scan.
         let is_whole = (bytes.len() as u64) == end - position;
         if !is_whole || (taken == 0 && (wanted <= part || wanted > hole.end - position)) {
             return Ok(());
@@ -811,7 +827,8 @@ async fn walk_hole(
     Ok(())
 }
 
-/// Puts the batch at this position into the last of `runs`, if that is not one of the first `known`, or into one more.
+/// Adds the batch at `position` to the last range if it fits, or else starts a new range. The first `known` ranges are
+/// never extended.
 fn add_to_runs(runs: &mut Vec<Run>, known: usize, position: u64, base_offset: i64, batch: &BatchView<'_>) {
     let last = runs[known..].last_mut();
     let grows = |run: &&mut Run| run.length as usize + batch.total_size() <= RUN_BYTES && run.end_offset == base_offset;
@@ -855,13 +872,13 @@ mod tests {
         Chunk { base_offset, end_offset: base_offset + 1, bytes: bytes.into(), file_sequence: 1, received_s: 1 }
     }
 
-    /// Makes the segment and appends so many batches one by one.
+    /// Creates the segment and appends `batches` batches, one write each.
     async fn write(io: Io, batches: usize) {
         let _ = io.create_dir(Path::new(DIR)).await;
-        let mut active = ActiveSegment::create(&io, Path::new(DIR), Segment::new(0)).await.expect("a disk that works");
+        let mut active = ActiveSegment::create(&io, Path::new(DIR), Segment::new(0)).await.expect("no faults");
         for number in 0..batches {
             let write = active.prepare_append(&[chunk(number).bytes]);
-            write.run().await.expect("a disk that works");
+            write.run().await.expect("no faults");
             active.appended(&[chunk(number)], write);
         }
     }
@@ -880,11 +897,11 @@ mod tests {
             world.block_on(node, |io| write(io, 16));
             world.run_for(Duration::from_secs(20));
             let path = Segment::new(0).log_path(Path::new(DIR));
-            let content = world.file_content(node, &path).expect("the segment");
+            let content = world.file_content(node, &path).expect("the segment file exists");
             let whole: usize = (0..16).map(|number| chunk(number).bytes.len()).sum();
             let found = batches(&content[..whole]).filter(|batch| batch.as_ref().is_ok_and(BatchView::crc_ok)).count();
             assert_eq!(found, 16, "seed {seed}");
         }
-        assert!(in_flight >= 5, "writes were under way at the kill: {in_flight}");
+        assert!(in_flight >= 5, "too few writes were in flight at the kill: {in_flight}");
     }
 }

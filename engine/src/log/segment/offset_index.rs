@@ -1,10 +1,11 @@
-//! The index of a segment: runs of whole batches, each with a checksum over all of its bytes.
+//! A segment's index: a list of *checksum ranges*, each a sequence of complete batches under one CRC.
 //!
-//! A batch's own CRC leaves its base offset, length and leader epoch uncovered, and a misdirected block may
-//! hold a batch that is valid by itself. So a read from disk takes whole runs and is held against the
-//! checksum made while the bytes were in memory. The same entries are the time index: each run carries its
-//! greatest timestamp (a second file would hold the same positions again). On disk: 48 bytes an entry, each
-//! with a checksum of its own, so that rewriting the last block in place can only repeat what is there.
+//! A batch's own CRC does not cover its base offset, length or leader epoch, and a misdirected write can leave a batch
+//! that is valid by itself. Disk reads therefore fetch whole ranges and verify them against a checksum computed while
+//! the bytes were in memory.
+//!
+//! Each range also stores its largest timestamp, so the same file serves as the time index. An entry takes 48 bytes on
+//! disk and has its own checksum, so rewriting the last block in place leaves the bytes of existing entries unchanged.
 
 use bytes::{Buf, BufMut};
 
@@ -12,33 +13,33 @@ use crate::limits::is_reachable;
 use crate::record::batch::BatchView;
 use crate::record::crc::concatenated;
 
-/// Bytes of an entry on disk.
+/// Size of an index entry on disk, in bytes.
 pub(crate) const ENTRY_BYTES: usize = 48;
 
-/// About 64 KiB of whole batches.
+/// An index entry: about 64 KiB of consecutive, complete batches in a segment, covered by one CRC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Run {
     /// The first batch's base offset.
     pub base_offset: i64,
     /// One past the last batch's last offset.
     pub end_offset: i64,
-    /// Where in the segment it starts.
+    /// Byte position of the first batch in the segment file.
     pub position: u64,
-    /// Its bytes.
+    /// Total length of the batches, in bytes.
     pub length: u32,
-    /// CRC-32C over all of them.
+    /// CRC-32C of all bytes in the range.
     pub crc: u32,
-    /// The greatest timestamp of its batches, in milliseconds.
+    /// The largest timestamp of the range's batches, in milliseconds.
     pub max_timestamp: i64,
 }
 
 impl Run {
-    /// One past its last byte.
+    /// Returns the byte position just after the range.
     pub(crate) fn end_position(&self) -> u64 {
         self.position + u64::from(self.length)
     }
 
-    /// The run with a batch more after it.
+    /// Returns this range extended by `batch`, which directly follows it.
     pub(crate) fn extended(self, batch: &BatchView<'_>) -> Run {
         Run {
             length: self.length + batch.total_size() as u32,
@@ -49,7 +50,7 @@ impl Run {
         }
     }
 
-    /// Appends the entry.
+    /// Appends the encoded index entry to `out`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_i64_le(self.base_offset);
@@ -63,7 +64,7 @@ impl Run {
         out.put_u32_le(crc);
     }
 
-    /// The entry at the start of `bytes`; `None` if they are short or damaged.
+    /// Decodes the index entry at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Run> {
         let entry = bytes.get(..ENTRY_BYTES)?;
         let (mut body, mut crc) = entry.split_at(ENTRY_BYTES - 4);
@@ -83,7 +84,7 @@ impl Run {
     }
 }
 
-/// The index of the run that holds `offset`, or else of the first one after it.
+/// Returns the index of the range that contains `offset`, or else of the first range after it.
 pub(crate) fn find(runs: &[Run], offset: i64) -> usize {
     if planted!(IndexOffByOneBatch) {
         return runs.partition_point(|run| run.end_offset <= offset + 1);

@@ -1,7 +1,8 @@
-//! The producers that a log knew where one of its segments begins, in a file beside it.
+//! Producer snapshots: the producer state at a segment's base offset, stored in a file next to the segment.
 //!
-//! Who cuts the log there, or in that segment, finds them without a walk through all that is before. As Kafka's
-//! `.snapshot`, but with the last five batches of each. A file that is lost or damaged only costs that walk.
+//! A truncation within that segment rebuilds producer state from the snapshot instead of scanning all earlier segments.
+//! The file corresponds to Kafka's `.snapshot`, but keeps each producer's last five batches. A missing or corrupt
+//! snapshot only makes that scan necessary.
 
 use std::io;
 use std::path::Path;
@@ -13,10 +14,11 @@ use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 use crate::log::producers::changes::ProducerChanges;
 
-/// Notes the producers as of the log's drained end, where `segment` begins. The caller makes the file's name durable.
+/// Writes a snapshot of the producer state at the log's drained end, where `segment` starts. The caller must sync the
+/// directory.
 ///
 /// # Errors
-/// If there is a lack of something, or the disk fails.
+/// On resource exhaustion or a disk failure.
 pub(in crate::log) async fn store(
     io: &Io,
     id: PartitionId,
@@ -32,13 +34,14 @@ pub(in crate::log) async fn store(
     let path = segment.producers_path(dir);
     let mut written = write(io, &path, &bytes).await;
     if written.as_ref().is_err_and(DiskFault::is_of_file) {
-        // Another file may have better blocks.
+        // Retry with a new file, which may get different disk blocks.
         let _ = io.remove_file(&path).await;
         written = write(io, &path, &bytes).await;
     }
     match written {
         Err(error) if DiskFault::is_of_file(&error) => {
-            tracing::warn!(partition = %id, "its producers could not be noted: {error}");
+            tracing::warn!(partition = %id, "cannot write the producer snapshot for a new segment; a truncation will have to scan earlier \
+                 segments: {error}");
             Ok(SavedProducers::Unsaid)
         }
         written => written.map(|()| SavedProducers::InFile(crc32c::crc32c(&bytes))),
@@ -54,10 +57,11 @@ async fn write(io: &Io, path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync().await
 }
 
-/// The producers that the log knew where the segment begins; `None` if that is not noted, or lost.
+/// Loads the producer state at the segment's base offset. Returns `None` if no snapshot was written or it is missing or
+/// corrupt.
 ///
 /// # Errors
-/// If the disk fails.
+/// On an I/O error that is not confined to the snapshot file.
 pub(crate) async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<ProducerChanges>> {
     let crc = match segment.producers {
         SavedProducers::Unsaid => return Ok(None),

@@ -1,11 +1,12 @@
-//! The aborted transactions of a segment, in Kafka's `.txnindex` format.
+//! A segment's index of aborted transactions, in Kafka's `.txnindex` format.
 //!
-//! A transaction stands in the index of the segment that holds its abort marker, in the order of the
-//! markers. Entries are 34 bytes, big endian: version i16 = 0, producer id, first offset, marker's offset,
-//! and the last stable offset after the marker (each i64). Kafka's format has no checksum, so the checkpoint
-//! keeps one over all entries of a segment: a flipped bit must not turn an aborted record into a committed
-//! one. A file that is gone or does not match is made again from the batches ([`rebuild`]). What lies after the
-//! drained end is rebuilt from the journal. It knows no producers.
+//! A transaction is listed in the segment that holds its abort marker, in marker order. An entry is 34 bytes,
+//! big-endian: version (i16, always 0), then producer id, first offset, marker offset and the last stable offset after
+//! the marker (i64 each).
+//!
+//! Kafka's format has no checksum, so the checkpoint stores one for each segment's entries: a flipped bit must not turn
+//! an aborted record into a committed one. A missing or mismatching file is rebuilt from the batches ([`rebuild`]).
+//! Entries above the drained end are rebuilt from the journal. This module does not track producer state.
 
 pub(crate) mod rebuild;
 
@@ -20,7 +21,7 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::log::producers::aborted::AbortedTransaction;
 
-/// Bytes of an entry on disk.
+/// Size of a transaction index entry on disk, in bytes.
 pub(crate) const ENTRY_BYTES: usize = 34;
 
 const VERSION: i16 = 0;
@@ -47,25 +48,26 @@ impl AbortedTransaction {
     }
 }
 
-/// The checksum of entries, from that of those before them.
+/// Extends `before`, the CRC-32C of the preceding entries, with `entries`.
 pub(crate) fn checksum(before: u32, entries: &[AbortedTransaction]) -> u32 {
     let mut bytes = Vec::with_capacity(entries.len() * ENTRY_BYTES);
     entries.iter().for_each(|entry| entry.encode(&mut bytes));
     crc32c::crc32c_append(before, &bytes)
 }
 
-/// A write to an index, whose file is opened only when there is something to write.
+/// A prepared write to a transaction index. The file is open only while the write runs.
 pub(crate) struct IndexWrite {
     io: Io,
     path: PathBuf,
     position: u64,
     bytes: Bytes,
-    /// The exact length, once the segment is complete.
+    /// The file's exact final length, if the segment is complete.
     cut: Option<u64>,
 }
 
 impl IndexWrite {
-    /// Puts `entries[written..]` after the first `written`, and cuts the file to its length if they are `complete`.
+    /// Prepares to append `entries[written..]` after the `written` entries already in the file. If `complete`, the file
+    /// is also truncated to its exact length.
     pub(crate) fn new(
         io: &Io,
         path: PathBuf,
@@ -78,10 +80,10 @@ impl IndexWrite {
         IndexWrite { io: io.clone(), path, position, bytes, cut }
     }
 
-    /// Writes and flushes. The name in the directory is the caller's to make durable.
+    /// Writes and flushes the entries. The caller must sync the directory.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// If the file cannot be opened, written or flushed.
     pub(crate) async fn run(&self) -> io::Result<()> {
         let file = open_alone(&self.io, &self.path, OpenMode::Create).await?;
         if !self.bytes.is_empty() {
@@ -94,7 +96,7 @@ impl IndexWrite {
     }
 }
 
-/// The block-aligned write that puts `entries[written..]` into the file after the first `written`.
+/// Returns the block-aligned position and bytes that append `entries[written..]` after the first `written` entries.
 fn write(entries: &[AbortedTransaction], written: usize) -> (u64, Bytes) {
     let position = round_down(written * ENTRY_BYTES);
     let first = position / ENTRY_BYTES;
@@ -105,20 +107,21 @@ fn write(entries: &[AbortedTransaction], written: usize) -> (u64, Bytes) {
     (position as u64, buffer.freeze())
 }
 
-/// A segment's entries.
+/// A segment's transaction index, loaded or rebuilt.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// In the order of the markers.
+    /// The aborted transactions, in marker order.
     pub entries: Vec<AbortedTransaction>,
-    /// Whether its file holds them; they are rebuilt if not.
+    /// True if the index file holds these entries; false if they were rebuilt only in memory.
     pub in_file: bool,
 }
 
-/// The entries of the last of `segments`, which are all of the log up to it: from its file, or else rebuilt. The file of
-/// a sealed segment is mended with them.
+/// Loads the transaction index of the last of `segments`, or rebuilds it if the file is missing or corrupt. `segments`
+/// must be all of the log's segments up to that one. A sealed segment's file is rewritten if the rebuilt entries match
+/// the checkpoint.
 ///
 /// # Errors
-/// If neither the file nor the segments can be read.
+/// If neither the index file nor the segments can be read.
 pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<Loaded> {
     let Some(segment) = segments.last() else { return Ok(Loaded { entries: Vec::new(), in_file: true }) };
     match load(io, dir, segment).await {
@@ -134,29 +137,29 @@ pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -
             Err(error) => tracing::warn!(
                 segment = segment.base_offset,
                 dir = %dir.display(),
-                "the transaction index stays damaged: {error}"
+                "cannot write the rebuilt transaction index; it will be rebuilt again when needed: {error}"
             ),
         }
     }
     Ok(Loaded { entries, in_file })
 }
 
-/// Whether a file is gone, holds other bytes than were written, or does not give them.
+/// Returns true if `error` means that a file is missing, corrupt or unreadable.
 fn is_loss(error: &io::Error) -> bool {
     DiskFault::is_of_file(error)
 }
 
-/// The entries that the checkpoint says a segment has.
+/// Reads a segment's transaction index and verifies it against the checkpointed entry count and checksum.
 ///
 /// # Errors
-/// `InvalidData` if the file does not hold them as they were written, `NotFound` if there is none.
+/// `InvalidData` if the file is short or corrupt; `NotFound` if it is missing.
 async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedTransaction>> {
     if segment.aborted == 0 {
         return Ok(Vec::new());
     }
     let length = segment.aborted as usize * ENTRY_BYTES;
     let path = segment.transaction_index_path(dir);
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("the transaction index {} is corrupt", path.display()));
     let file = io.open(&path, OpenMode::Read).await?;
     let read = file.read_at(0, round_up(length)).await?;
     let mut bytes = read.get(..length).ok_or_else(damaged)?;
@@ -166,10 +169,10 @@ async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedT
     (0..segment.aborted).map(|_| AbortedTransaction::decode(&mut bytes)).collect::<Option<_>>().ok_or_else(damaged)
 }
 
-/// Whether the segment's file holds its entries.
+/// Returns true if the segment's transaction index file matches the checkpoint.
 ///
 /// # Errors
-/// If there is a lack of something.
+/// On resource exhaustion.
 pub(crate) async fn is_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
     match load(io, dir, segment).await {
         Err(error) if is_loss(&error) => Ok(false),
@@ -177,9 +180,12 @@ pub(crate) async fn is_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Resu
     }
 }
 
-/// Gathers the transactions of which `[from, to)` may hold records; true when no later entry can add one.
-/// `entries` are in the order of their markers, and those that ended before `known_to` are known already. What is not known any
-/// more only the segment says whose markers are missing, however far behind the records.
+/// Adds to `found` the transactions that may have records in `from..to`. Returns true if no later entry can overlap
+/// that range.
+///
+/// `entries` must be in marker order. Entries that end before `known_to` are skipped as already collected. Placeholders
+/// are never skipped, because only the segment with the missing markers lists them, however far after the records it
+/// is.
 pub(crate) fn collect<'a>(
     entries: impl IntoIterator<Item = &'a AbortedTransaction>,
     (from, known_to): (i64, i64),
@@ -226,7 +232,7 @@ mod tests {
             file[position as usize..position as usize + bytes.len()].copy_from_slice(&bytes);
             let mut stored = &file[..];
             let read: Vec<_> =
-                (0..upto).map(|_| AbortedTransaction::decode(&mut stored).expect("it was written")).collect();
+                (0..upto).map(|_| AbortedTransaction::decode(&mut stored).expect("the written entry is valid")).collect();
             assert_eq!(read, all[..upto]);
         }
         assert_eq!(checksum(checksum(0, &all[..7]), &all[7..]), crc32c::crc32c(&file[..500 * ENTRY_BYTES]));

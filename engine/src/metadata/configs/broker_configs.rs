@@ -1,9 +1,11 @@
-//! The configs of a broker: the table, and the levels at which they are set.
+//! Broker config definitions and the resolution of their effective values.
 //!
-//! The table holds those of Kafka 4.1 that mean something here or that tools set, and all of groups, offsets and
-//! transactions, under Kafka's names and with Kafka's defaults, sorted by name. What the process was started with is the static level; the metadata
-//! log holds two dynamic levels, of one broker and of the cluster as a whole. Topic configs come from here
-//! where a topic has none of its own.
+//! The table has the Kafka 4.1 configs that affect Corelog or that tools set, and all group, offset and transaction
+//! configs. It uses Kafka's names and, for most configs, Kafka's defaults.
+//!
+//! A value can be set at three levels. In order of precedence they are: dynamic for one broker, dynamic for the cluster
+//! (both stored in the metadata log), and static (given at startup). Topics inherit from these values unless they
+//! override them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,52 +14,53 @@ use std::sync::Arc;
 use super::topic_configs::{self, TOPIC_CONFIGS};
 use super::{ConfigDef, ConfigType as T, Valid as V, list};
 
-/// When a broker config may change.
+/// Whether, and at which scope, a broker config can be changed at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Update {
-    /// Only by a restart.
+    /// Changing the config requires a restart.
     Fixed,
-    /// While the broker runs, for one broker or for all (`DynamicBrokerConfig.AllDynamicConfigs`).
+    /// Changeable at runtime, per broker or cluster-wide (Kafka's `DynamicBrokerConfig.AllDynamicConfigs`).
     Dynamic,
-    /// While the broker runs, for one broker alone (`DynamicBrokerConfig.PerBrokerConfigs`).
+    /// Changeable at runtime, but only per broker (Kafka's `DynamicBrokerConfig.PerBrokerConfigs`).
     PerBroker,
 }
 
 use Update::{Dynamic, Fixed, PerBroker};
 
-/// The one value of `authorizer.class.name` that there is an authorizer for.
+/// The only supported class for `authorizer.class.name`.
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 
-/// The one value of `metric.reporters`: no other class is there.
+/// The only accepted value of `metric.reporters`.
 const JMX_REPORTER: &str = "org.apache.kafka.common.metrics.JmxReporter";
-/// The one value of `replica.selector.class`.
+/// The only accepted value of `replica.selector.class`.
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
-/// The one value of `principal.builder.class`.
+/// The only accepted value of `principal.builder.class`.
 const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
 
-/// The values of `sasl.server.callback.handler.class`: another one would judge credentials otherwise.
+/// The accepted values of `sasl.server.callback.handler.class`. Custom handlers are rejected, because they would
+/// validate credentials differently.
 const CALLBACK_HANDLERS: &[&str] = &[
     "org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler",
     "org.apache.kafka.common.security.plain.internals.PlainServerCallbackHandler",
     "org.apache.kafka.common.security.scram.internals.ScramServerCallbackHandler",
 ];
-/// Those of `sasl.oauthbearer.jwt.validator.class`.
+/// The accepted values of `sasl.oauthbearer.jwt.validator.class`.
 const JWT_VALIDATORS: &[&str] = &[
     "org.apache.kafka.common.security.oauthbearer.BrokerJwtValidator",
     "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
 ];
-/// The mechanisms of SASL, as they stand in the names of configs.
+/// The SASL mechanism prefixes used in per-listener config names.
 const MECHANISMS: [&str; 4] = ["plain.", "scram-sha-256.", "scram-sha-512.", "oauthbearer."];
 
-/// How many replicas must be in sync for a batch with acks=all.
+/// The name of the config that sets the minimum ISR size for acks=all.
 pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 
-/// A broker config.
+/// The definition of a broker config.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct BrokerConfigDef {
-    /// Its definition.
+    /// The config's name, type, default and constraint.
     pub config: ConfigDef,
-    /// When it may change.
+    /// Whether the config can be changed at runtime.
     pub update: Update,
 }
 
@@ -332,7 +335,8 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("unclean.leader.election.enable", T::Boolean, Some("false"), V::Any, Dynamic),
 ];
 
-/// Those that Kafka keeps to itself, and one of ours, sorted by name: shown only when they are set.
+/// Kafka's internal configs and Corelog's `log.scrub.interval.ms`, sorted by name. DescribeConfigs lists them only when
+/// they are set.
 pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
     def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("group.consumer.regex.refresh.interval.ms", T::Int, Some("600000"), V::AtLeast(10_000), Fixed),
@@ -343,7 +347,7 @@ pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
     def("share.coordinator.state.topic.prune.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
 ];
 
-/// The broker config of that name.
+/// Looks up a broker config by its exact name.
 pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
     let find_in = |table: &'static [BrokerConfigDef]| {
         let index = table.binary_search_by(|def| def.config.name.cmp(name)).ok()?;
@@ -352,43 +356,44 @@ pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
     find_in(BROKER_CONFIGS).or_else(|| find_in(INTERNAL_CONFIGS))
 }
 
-/// The name of a config that is set for one listener alone, `listener.name.<listener>.[<mechanism>.]<config>`, without these.
+/// Returns the `<config>` part of `listener.name.<listener>.[<mechanism>.]<config>`, or `None` if the name has no
+/// listener prefix.
 pub fn of_listener(name: &str) -> Option<&str> {
     let (_, config) = name.strip_prefix("listener.name.")?.split_once('.')?;
     Some(MECHANISMS.iter().find_map(|mechanism| config.strip_prefix(mechanism)).unwrap_or(config))
 }
 
-/// Whether there is such a config, for all listeners or for one.
+/// Returns true if `name` is a known broker config, with or without a listener prefix.
 pub fn is_known(name: &str) -> bool {
     find_meant(name).is_some()
 }
 
-/// Whether its value is a password or a key.
+/// Returns true if the config holds a password or key.
 pub fn is_secret(name: &str) -> bool {
     find_meant(name).is_some_and(|def| def.config.kind == T::Password)
 }
 
-/// Whether people may be shown its value: one that is not known may be a secret too.
+/// Returns true if the config's value is safe to display. Unknown configs are not, because they may hold secrets.
 pub fn may_be_shown(name: &str) -> bool {
     is_known(name) && !is_secret(name)
 }
 
-/// What stands before the configs of that listener alone.
+/// Returns the prefix of a listener's own configs, `listener.name.<listener>.`.
 pub fn prefix_of(listener: &str) -> String {
     format!("listener.name.{}.", listener.to_ascii_lowercase())
 }
 
-/// Its value when nobody sets one.
+/// Returns the default value of a broker config, if it has one.
 pub fn default_of(name: &str) -> Option<&'static str> {
     find(name)?.config.default
 }
 
-/// The config that a name means, for all listeners or for one.
+/// Looks up a broker config, ignoring any listener prefix.
 pub(crate) fn find_meant(name: &str) -> Option<&'static BrokerConfigDef> {
     find(of_listener(name).unwrap_or(name))
 }
 
-/// Other names of a broker config in coarser units, most specific first, the name itself included.
+/// Returns `name` followed by its synonyms in coarser units, in order of precedence.
 pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
     let family = TOPIC_CONFIGS.iter().find(|def| def.synonyms.iter().any(|synonym| synonym.name == name));
     match family {
@@ -397,10 +402,10 @@ pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
     }
 }
 
-/// Checks values of the static level: each is known and valid, also as the topic config that it stands for.
+/// Validates static configs. Each must be known and valid, also as the topic config whose default it sets.
 ///
 /// # Errors
-/// A sentence that names the first that is not.
+/// Returns a message that names the first invalid config.
 pub(crate) fn check(values: &BTreeMap<String, String>) -> Result<(), String> {
     if let Some(name) = values.keys().find(|name| !is_known(name)) {
         return Err(format!("Unknown broker config name: {name}"));
@@ -408,8 +413,8 @@ pub(crate) fn check(values: &BTreeMap<String, String>) -> Result<(), String> {
     check_dynamic(values)
 }
 
-/// Pairs of configs of which the first must be no greater than the second (`GroupCoordinatorConfig`,
-/// `ShareGroupConfig`). None of them may change while the broker runs.
+/// Pairs of static configs in which the first must not exceed the second (Kafka's `GroupCoordinatorConfig` and
+/// `ShareGroupConfig`).
 const IN_ORDER: &[(&str, &str)] = &[
     ("group.consumer.min.heartbeat.interval.ms", "group.consumer.max.heartbeat.interval.ms"),
     ("group.consumer.min.heartbeat.interval.ms", "group.consumer.heartbeat.interval.ms"),
@@ -435,21 +440,21 @@ const IN_ORDER: &[(&str, &str)] = &[
     ("group.streams.num.standby.replicas", "group.streams.max.standby.replicas"),
 ];
 
-/// Pairs of which the first must be less than the second.
+/// Pairs of configs in which the first must be less than the second.
 const IN_STRICT_ORDER: &[(&str, &str)] = &[
     ("group.consumer.heartbeat.interval.ms", "group.consumer.session.timeout.ms"),
     ("group.share.heartbeat.interval.ms", "group.share.session.timeout.ms"),
     ("group.streams.heartbeat.interval.ms", "group.streams.session.timeout.ms"),
 ];
 
-/// Lists that must have an element: the name, and the element if it is a certain one.
+/// List configs that must not be empty, each with the element that it must contain, if any.
 const NEEDED_ELEMENTS: &[(&str, Option<&str>)] = &[
     ("group.consumer.assignors", None),
     ("group.coordinator.rebalance.protocols", Some("classic")),
     ("group.share.assignors", None),
 ];
 
-/// Checks what must hold between values of the static level.
+/// Validates the constraints between static configs.
 fn check_together(values: &BrokerValues<'_>) -> Result<(), String> {
     check_retention(values)?;
     check_addresses(values)?;
@@ -471,10 +476,11 @@ fn check_together(values: &BrokerValues<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// How long records are kept is a time, or for ever (`KafkaConfig.validateValues`): who means "unlimited" by 0 would lose all.
+/// Rejects a retention time of 0, as `KafkaConfig.validateValues` does. An operator who meant "unlimited" would lose
+/// all data.
 ///
 /// # Errors
-/// Kafka's sentence.
+/// Returns Kafka's error message.
 pub(crate) fn check_retention(values: &BrokerValues<'_>) -> Result<(), String> {
     match synonyms("log.retention.ms").into_iter().find_map(|name| values.text(name)) {
         Some(time) if time.parse() == Ok(0) => {
@@ -484,14 +490,16 @@ pub(crate) fn check_retention(values: &BrokerValues<'_>) -> Result<(), String> {
     }
 }
 
-/// Some address may connect, and each that has a bound of its own is named by its digits.
+/// Validates the per-IP connection limits: overrides must use IP addresses, and a default limit of 0 needs at least one
+/// override.
 ///
 /// # Errors
-/// The sentence that says what is wrong.
+/// Returns a message that describes the problem.
 pub(crate) fn check_addresses(values: &BrokerValues<'_>) -> Result<(), String> {
     let overrides: Option<Vec<_>> = values.list("max.connections.per.ip.overrides").map(address_bound).collect();
     match overrides
-        .ok_or("max.connections.per.ip.overrides must be a list of ADDRESS:NUMBER, with addresses and not names")?[..]
+        .ok_or("max.connections.per.ip.overrides must be a list of ADDRESS:NUMBER, with IP addresses rather than \
+             host names")?[..]
     {
         [] if values.number("max.connections.per.ip") == 0 => {
             Err("max.connections.per.ip can be set to zero only if max.connections.per.ip.overrides property is set."
@@ -507,10 +515,10 @@ fn address_bound(entry: &str) -> Option<(IpAddr, u32)> {
     Some((address.parse().ok()?, most.trim().parse().ok()?))
 }
 
-/// Checks values of a dynamic level: those that the table has, as [`check`] does.
+/// Validates dynamic configs like [`check`], but skips unknown names.
 ///
 /// # Errors
-/// A sentence that names the first that is invalid.
+/// Returns a message that names the first invalid config.
 pub(crate) fn check_dynamic(values: &BTreeMap<String, String>) -> Result<(), String> {
     for (name, value) in values {
         let Some(def) = find_meant(name) else { continue };
@@ -530,27 +538,27 @@ fn check_as_topic_config(name: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// What this broker was started with. Shared by all cores.
+/// The broker's startup settings, shared by all cores.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Settings {
     /// This broker's id.
     pub node_id: i32,
-    /// The static level, under Kafka's names; checked.
+    /// The validated static configs, by Kafka config name.
     pub static_configs: BTreeMap<String, String>,
 }
 
 impl std::fmt::Debug for Settings {
-    /// Without the values: some are secrets.
+    /// Omits the config values, because some are secrets.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Settings").field("node_id", &self.node_id).finish_non_exhaustive()
     }
 }
 
 impl Settings {
-    /// Checks the static level and adds `node.id` and `broker.id` to it.
+    /// Validates the static configs and adds `node.id` and `broker.id` to them.
     ///
     /// # Errors
-    /// A sentence for the operator.
+    /// Returns an error message for the operator.
     pub fn new(node_id: i32, mut static_configs: BTreeMap<String, String>) -> Result<Arc<Settings>, String> {
         if node_id < 0 {
             return Err(format!("node.id is {node_id}; it must be at least 0."));
@@ -569,21 +577,21 @@ impl Settings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(i8)]
 pub enum ConfigSource {
-    /// Set for the topic.
+    /// A topic-level override.
     DynamicTopic = 1,
-    /// Set for this broker while it runs.
+    /// A dynamic config of this broker.
     DynamicBroker = 2,
-    /// Set for all brokers while they run.
+    /// A dynamic cluster-wide default.
     DynamicDefaultBroker = 3,
-    /// What this broker was started with.
+    /// A static config given at startup.
     StaticBroker = 4,
-    /// Nobody set it.
+    /// The built-in default.
     Default = 5,
     /// The level of a broker's logger.
     BrokerLogger = 6,
-    /// Set for a subscription to clients' metrics.
+    /// A config of a client metrics subscription.
     ClientMetrics = 7,
-    /// Set for a group.
+    /// A group-level override.
     Group = 8,
 }
 
@@ -594,23 +602,23 @@ impl ConfigSource {
     }
 }
 
-/// Values that were set at one level.
+/// The broker configs set at one level of precedence.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Level<'a> {
-    /// Which level.
+    /// The level: per-broker dynamic, cluster-wide dynamic or static.
     pub source: ConfigSource,
-    /// The values by name.
+    /// The values, by config name.
     pub values: &'a BTreeMap<String, String>,
 }
 
-/// A broker's values at all levels.
+/// Resolves a broker's effective configs from its dynamic and static levels.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BrokerValues<'a> {
     levels: [Option<Level<'a>>; 3],
 }
 
 impl<'a> BrokerValues<'a> {
-    /// What the broker was started with, under what was set for it alone and for all brokers.
+    /// Layers the broker's `own` dynamic configs over the `cluster` defaults and the static `settings`.
     pub(in crate::metadata) fn new(
         settings: &'a Settings,
         own: Option<&'a BTreeMap<String, String>>,
@@ -626,73 +634,74 @@ impl<'a> BrokerValues<'a> {
         }
     }
 
-    /// The same with other values at one of the dynamic levels: the broker's own, or that of all brokers.
+    /// Replaces one dynamic level with `values`: the broker's own if `is_own`, otherwise the cluster-wide one.
     pub(crate) fn with(mut self, is_own: bool, values: &'a BTreeMap<String, String>) -> BrokerValues<'a> {
         let source = if is_own { ConfigSource::DynamicBroker } else { ConfigSource::DynamicDefaultBroker };
         self.levels[usize::from(!is_own)] = Some(Level { source, values });
         self
     }
 
-    /// The levels, from the one that wins.
+    /// Iterates over the levels, highest precedence first.
     pub(crate) fn levels(&self) -> impl Iterator<Item = Level<'a>> + use<'a> {
         self.levels.into_iter().flatten()
     }
 
-    /// The value in force; `None` if nobody set it and it has no default.
+    /// Returns the effective value, or `None` if the config is unset and has no default.
     pub fn text(&self, name: &str) -> Option<&'a str> {
         let set = self.levels().find_map(|level| level.values.get(name));
         set.map(|value| value.trim()).or_else(|| find(name)?.config.default)
     }
 
-    /// The value in force of a config that is a number and has a default.
+    /// Returns the effective value of an integer config.
     ///
     /// # Panics
-    /// If the table has no such config.
+    /// If `name` is not an integer config with a default.
     pub fn number(&self, name: &str) -> i64 {
-        let text = self.text(name).expect("a broker config with a default");
-        text.parse().expect("values are checked before they are kept")
+        let text = self.text(name).expect("the broker config exists and has a default");
+        text.parse().expect("stored config values have been validated")
     }
 
-    /// All that is set, at whichever level.
+    /// Returns the effective values of all configs that are explicitly set at any level.
     pub fn all_set(&self) -> BTreeMap<String, String> {
         self.levels.iter().rev().flatten().flat_map(|level| level.values.clone()).collect()
     }
 
-    /// A bound in force on the connections of a listener: its own or that of all listeners, whichever is less.
+    /// Returns the connection limit `name` for a listener: the lower of the listener's own value and the broker-wide
+    /// value.
     pub fn listener_bound(&self, listener: &str, name: &str) -> i64 {
         let own = prefix_of(listener) + name;
         let own = self.levels().find_map(|level| level.values.get(&own));
-        let own = own.map(|value| value.trim().parse().expect("values are checked before they are kept"));
+        let own = own.map(|value| value.trim().parse().expect("stored config values have been validated"));
         own.unwrap_or(i64::MAX).min(self.number(name))
     }
 
-    /// How many connections that address may have.
+    /// Returns the maximum number of connections allowed from `address`.
     pub fn connections_of(&self, address: IpAddr) -> i64 {
         let own =
             self.list("max.connections.per.ip.overrides").filter_map(address_bound).find(|(of, _)| *of == address);
         own.map_or_else(|| self.number("max.connections.per.ip"), |(_, most)| most.into())
     }
 
-    /// The value in force of a config that is a number, if the table has it and it has a value.
+    /// Returns the effective value of an integer config, or `None` if it is unknown or has no value.
     pub(crate) fn known_number(&self, name: &str) -> Option<i64> {
         find(name)?;
         self.text(name)?.parse().ok()
     }
 
-    /// The elements of the value in force of a config that is a list and has a default.
+    /// Returns the elements of a list config's effective value.
     ///
     /// # Panics
-    /// If the table has no such config.
+    /// If the config has neither a value nor a default.
     pub fn list(&self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        list(self.text(name).expect("a broker config with a default"))
+        list(self.text(name).expect("the broker config exists and has a default"))
     }
 
-    /// The value in force of a config that is true or false.
+    /// Returns the effective value of a boolean config.
     ///
     /// # Panics
-    /// If the table has no such config.
+    /// If the config has neither a value nor a default.
     pub fn boolean(&self, name: &str) -> bool {
-        self.text(name).expect("a broker config with a default").eq_ignore_ascii_case("true")
+        self.text(name).expect("the broker config exists and has a default").eq_ignore_ascii_case("true")
     }
 }
 
@@ -732,7 +741,7 @@ mod tests {
     #[test]
     fn a_broker_value_is_valid_as_a_topic_value() {
         let refused = |name: &str, value: &str| {
-            Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())])).expect_err("an invalid value")
+            Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())])).expect_err("the invalid value is rejected")
         };
         refused("log.roll.ms", "0");
         refused("log.retention.ms", "-2");
@@ -766,7 +775,7 @@ mod tests {
             ("group.consumer.migration.policy", "Upgrade"),
             ("group.coordinator.rebalance.protocols", "classic"),
         ] {
-            with(name, value).unwrap_or_else(|why| panic!("{name} may be {value}: {why}"));
+            with(name, value).unwrap_or_else(|why| panic!("{name}={value} should be accepted: {why}"));
         }
     }
 }

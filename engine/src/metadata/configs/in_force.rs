@@ -1,6 +1,6 @@
-//! The values of a topic as shards use them: its own over the broker's over the defaults.
+//! Resolves a topic's effective configs: topic overrides first, then broker configs, then defaults.
 //!
-//! They depend on who asks: a broker may have been started with values of its own. So no image has them.
+//! The result depends on each broker's static settings, so it is not stored in the image.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use super::list;
 use super::topic_configs::{self, TopicConfigDef};
 use crate::record::Codec;
 
-/// A topic's settings in force, as shards use them. Sizes are bytes, times milliseconds.
+/// A topic's effective configs, parsed for use by the shards. Sizes are in bytes and times in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct TopicConfig {
     /// Whether old segments are deleted (`cleanup.policy`).
     pub delete: bool,
     /// Whether the log is compacted (`cleanup.policy`).
     pub compact: bool,
-    /// What batches are recompressed with; `None` keeps the producer's codec (`compression.type`).
+    /// The codec that batches are recompressed with; `None` keeps the producer's codec (`compression.type`).
     pub compression: Option<Codec>,
     /// `compression.gzip.level`: 1 to 9, or −1 for the codec's own default.
     pub compression_gzip_level: i32,
@@ -24,50 +24,51 @@ pub(crate) struct TopicConfig {
     pub compression_lz4_level: i32,
     /// `compression.zstd.level`: −131072 to 22.
     pub compression_zstd_level: i32,
-    /// Whether the log stamps batches (`message.timestamp.type` is LogAppendTime).
+    /// Whether the broker sets batch timestamps (`message.timestamp.type` is LogAppendTime).
     pub log_append_time: bool,
-    /// How far a record's time may lie in the past; `i64::MAX` for no bound.
+    /// How far a record's timestamp may be in the past; `i64::MAX` for no limit.
     pub message_timestamp_before_max_ms: i64,
-    /// How far a record's time may lie in the future.
+    /// How far a record's timestamp may be in the future.
     pub message_timestamp_after_max_ms: i64,
-    /// The largest batch, its header included.
+    /// The maximum size of a record batch, including its header.
     pub max_message_bytes: i32,
     /// The size at which a segment is rolled.
     pub segment_bytes: i32,
-    /// The size of its index at which a segment is rolled.
+    /// The index size at which a segment is rolled.
     pub segment_index_bytes: i32,
     /// The age at which a segment is rolled.
     pub segment_ms: i64,
-    /// The most that is taken off `segment_ms`, at random, per segment.
+    /// The maximum random jitter subtracted from `segment_ms` for each segment.
     pub segment_jitter_ms: i64,
-    /// How long records are kept; −1 for ever.
+    /// How long records are retained; −1 for no limit.
     pub retention_ms: i64,
-    /// How much of a partition is kept; −1 (any negative value) all.
+    /// The bytes retained per partition; negative for no limit.
     pub retention_bytes: i64,
-    /// Whether records are as old as they say, rather than as long as they are here (`retention.time` is `record`).
+    /// Whether retention uses record timestamps rather than the time of receipt (`retention.time` is `record`).
     pub retention_by_record_time: bool,
-    /// How long tombstones and markers outlive the first pass of compaction.
+    /// How long tombstones and transaction markers are retained after they are first compacted.
     pub delete_retention_ms: i64,
-    /// How old a record must be to be compacted.
+    /// The minimum age of a record before it can be compacted.
     pub min_compaction_lag_ms: i64,
-    /// How old an uncompacted record may become.
+    /// The maximum time that a record stays uncompacted.
     pub max_compaction_lag_ms: i64,
-    /// The uncompacted share of a log that makes it worth compacting; 0 to 1.
+    /// The fraction of a log, from 0 to 1, that must be uncompacted before compaction runs.
     pub min_cleanable_dirty_ratio: f64,
-    /// Whether producers are answered before the flush (`durability` is `relaxed`).
+    /// Whether produce requests are acknowledged before the flush (`durability` is `relaxed`).
     pub durability_relaxed: bool,
 }
 
 impl TopicConfig {
-    /// The settings in force of a topic with settings `own`, over the broker's, over the defaults.
+    /// Resolves the effective configs from the topic's `own` overrides, the broker's values and the defaults.
     ///
     /// # Panics
-    /// If a value does not pass its definition: values are checked before they become records.
+    /// If a value does not parse. Values are validated before they become records.
     pub(crate) fn resolve(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> TopicConfig {
         let values = Values { own, broker };
         let policy = values.text("cleanup.policy");
         let compression = codec(values.text("compression.type").trim());
-        // A few kilobytes may unpack to gigabytes. What a topic's owner allows is held to what a request could have brought.
+        // A few kilobytes can decompress to gigabytes, so cap the size of a recompressed batch at the maximum request
+        // size.
         let most_bytes = compression.map_or(i32::MAX, |_| broker.number("socket.request.max.bytes") as i32);
         TopicConfig {
             delete: list(&policy).any(|element| element == "delete"),
@@ -96,25 +97,25 @@ impl TopicConfig {
     }
 }
 
-/// The settings in force of one topic after another, for one broker.
+/// Resolves the effective configs of many topics against one broker's values.
 pub(crate) struct TopicConfigs<'a> {
     broker: BrokerValues<'a>,
-    /// Those of a topic that has none of its own, as most have.
+    /// The cached result for a topic without overrides, which is the common case.
     inherited: TopicConfig,
 }
 
 impl<'a> TopicConfigs<'a> {
-    /// With the broker's values.
+    /// Creates a resolver for the given broker values.
     pub(crate) fn new(broker: BrokerValues<'a>) -> TopicConfigs<'a> {
         TopicConfigs { broker, inherited: TopicConfig::resolve(&BTreeMap::new(), &broker) }
     }
 
-    /// Whether any topic may have other settings with these values of the broker.
+    /// Returns true if topics would inherit different configs from `broker`.
     pub(crate) fn differ_from(&self, broker: &BrokerValues<'_>) -> bool {
         self.inherited != TopicConfig::resolve(&BTreeMap::new(), broker)
     }
 
-    /// Those of a topic with settings `own`.
+    /// Returns the effective configs of a topic whose overrides are `own`.
     pub(crate) fn of(&self, own: &BTreeMap<String, String>) -> TopicConfig {
         if own.is_empty() { self.inherited } else { TopicConfig::resolve(own, &self.broker) }
     }
@@ -145,24 +146,24 @@ struct Values<'a> {
 
 impl Values<'_> {
     fn text(&self, name: &str) -> String {
-        let def = topic_configs::find(name).expect("a topic config of the table");
+        let def = topic_configs::find(name).expect("the topic config is defined");
         resolve(def, self.own, self.broker)
     }
 
     fn long(&self, name: &str) -> i64 {
-        self.text(name).trim().parse().expect("values are checked before they are kept")
+        self.text(name).trim().parse().expect("stored config values have been validated")
     }
 
     fn int(&self, name: &str) -> i32 {
-        self.text(name).trim().parse().expect("values are checked before they are kept")
+        self.text(name).trim().parse().expect("stored config values have been validated")
     }
 
     fn double(&self, name: &str) -> f64 {
-        self.text(name).trim().parse().expect("values are checked before they are kept")
+        self.text(name).trim().parse().expect("stored config values have been validated")
     }
 }
 
-/// The value in force of one topic config.
+/// Returns the effective value of one topic config.
 pub(crate) fn resolve(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> String {
     if let Some(value) = own.get(def.config.name) {
         return value.clone();

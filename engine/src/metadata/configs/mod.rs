@@ -1,8 +1,7 @@
-//! What a config is: its type, its default, its valid values.
+//! Config definitions: types, defaults and validation.
 //!
-//! A value is text under Kafka's name, checked against its definition before it becomes a record, so all text
-//! in an image parses. Messages to clients have Kafka's words (`ConfigDef.java`, `LogConfig.java`): tools show
-//! them. This module knows no requests.
+//! Values are stored as text under Kafka's config names. Each is validated before it becomes a record, so every value
+//! in an image parses. Error messages match Kafka's `ConfigDef.java` and `LogConfig.java`, because tools display them.
 
 pub mod broker_configs;
 pub mod config_docs;
@@ -13,30 +12,31 @@ pub(crate) mod topic_configs;
 
 use crate::protocol::decoder::MAX_STRING_BYTES;
 
-/// The longest value that a request may set, however it came to be: the longest string that an answer holds.
+/// Maximum length of a config value set by a request, including the result of an APPEND. This is the longest string
+/// that fits in a response.
 pub(crate) const MAX_VALUE_BYTES: usize = MAX_STRING_BYTES;
 
 /// A config's type, with the code that DescribeConfigs gives it (`DescribeConfigsResponse.ConfigType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
 pub enum ConfigType {
-    /// `true` or `false`, in any case.
+    /// `true` or `false`, case-insensitive.
     Boolean = 1,
-    /// Text.
+    /// A text string.
     String = 2,
-    /// 32 bits, signed.
+    /// A signed 32-bit integer.
     Int = 3,
-    /// 16 bits, signed.
+    /// A signed 16-bit integer.
     Short = 4,
-    /// 64 bits, signed.
+    /// A signed 64-bit integer.
     Long = 5,
-    /// A double.
+    /// A double-precision floating-point number.
     Double = 6,
-    /// Texts, separated by commas.
+    /// A comma-separated list of strings.
     List = 7,
-    /// The name of a class of Java.
+    /// A Java class name.
     Class = 8,
-    /// A secret: never shown.
+    /// A secret, which is never returned to clients.
     Password = 9,
 }
 
@@ -62,46 +62,46 @@ impl ConfigType {
     }
 }
 
-/// Which values of a config's type are valid.
+/// A constraint on a config's value, in addition to its type.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Valid {
-    /// All.
+    /// Any value of the type.
     Any,
-    /// Numbers from this one.
+    /// An integer greater than or equal to this one.
     AtLeast(i64),
-    /// Numbers from the first to the second.
+    /// An integer in this inclusive range.
     Between(i64, i64),
-    /// Doubles from 0 to 1.
+    /// A number from 0 to 1.
     Ratio,
-    /// −1, or from 1 to 9.
+    /// A gzip compression level: −1, or 1 to 9.
     GzipLevel,
-    /// These texts; of a list, each element.
+    /// One of these strings. For a list, this applies to each element.
     OneOf(&'static [&'static str]),
-    /// These texts, in any case.
+    /// One of these strings, case-insensitive.
     OneOfAnyCase(&'static [&'static str]),
     /// `*`, or a list of `partition:broker`.
     ThrottledReplicas,
-    /// `earliest`, `latest` or `by_duration:` and a duration of ISO 8601.
+    /// `earliest`, `latest`, or `by_duration:` followed by an ISO 8601 duration.
     ShareOffsetReset,
-    /// A list of `listener:protocol`, in which the listener `PLAINTEXT` is what it says.
+    /// A list of `listener:protocol`. The listener named `PLAINTEXT` must use the PLAINTEXT protocol.
     ProtocolMap,
 }
 
 /// The definition of a config.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct ConfigDef {
-    /// Kafka's name.
+    /// The config's name in Kafka.
     pub name: &'static str,
-    /// Its type.
+    /// The data type of the value.
     pub kind: ConfigType,
-    /// Its value when nobody sets one; `None` if it has none.
+    /// The default value, if there is one.
     pub default: Option<&'static str>,
-    /// Its valid values.
+    /// The constraint on the value.
     pub valid: Valid,
 }
 
 impl ConfigDef {
-    /// A definition; for tables.
+    /// Creates a definition. Usable in constant tables.
     pub(crate) const fn new(
         name: &'static str,
         kind: ConfigType,
@@ -111,10 +111,10 @@ impl ConfigDef {
         ConfigDef { name, kind, default, valid }
     }
 
-    /// Checks a value.
+    /// Validates a value against the config's type and constraint.
     ///
     /// # Errors
-    /// The sentence for the client, in Kafka's words.
+    /// Returns the error message for the client, worded as in Kafka.
     pub(crate) fn check(&self, value: &str) -> Result<(), String> {
         match self.kind {
             ConfigType::Boolean => self.check_boolean(value),
@@ -199,7 +199,8 @@ impl ConfigDef {
                  in ISO8601 format",
             ),
             Valid::ProtocolMap => match list(value).find(|element| !is_mapped(element)) {
-                Some(element) => self.invalid(element, "It must be LISTENER:PROTOCOL, and PLAINTEXT stays PLAINTEXT"),
+                Some(element) => self.invalid(element, "Each entry must be LISTENER:PROTOCOL, and the listener named PLAINTEXT must use the \
+                     PLAINTEXT protocol"),
                 None => Ok(()),
             },
             _ => Ok(()),
@@ -240,8 +241,7 @@ fn is_offset_reset(value: &str) -> bool {
     matches!(value, "earliest" | "latest") || duration.and_then(duration_ms).is_some()
 }
 
-/// Milliseconds of a duration of ISO 8601 as far as `java.time.Duration` reads it and it is not negative:
-/// `PnDTnHnMn.nS`.
+/// Parses a non-negative ISO 8601 duration into milliseconds. Accepts the `PnDTnHnMn.nS` form of `java.time.Duration`.
 pub(crate) fn duration_ms(text: &str) -> Option<i64> {
     let upper = text.to_ascii_uppercase();
     let (days, time) = match upper.strip_prefix('P')?.split_once('T') {
@@ -273,7 +273,7 @@ pub(crate) fn duration_ms(text: &str) -> Option<i64> {
     Some(total)
 }
 
-/// The elements of a list's text, without those that are empty.
+/// Splits a comma-separated value into its trimmed, non-empty elements.
 pub(crate) fn list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|element| !element.is_empty())
 }
@@ -297,8 +297,8 @@ mod tests {
     #[test]
     fn refusals_have_kafkas_words() {
         let refused = |name: &str, value: &str| {
-            let def = topic_configs::find(name).expect("a config of the table");
-            def.config.check(value).expect_err("an invalid value")
+            let def = topic_configs::find(name).expect("the topic config is defined");
+            def.config.check(value).expect_err("the invalid value is rejected")
         };
         let cases = [
             ("retention.ms", "-5", "Invalid value -5 for configuration retention.ms: Value must be at least -1"),
@@ -340,8 +340,8 @@ mod tests {
         }
         assert!(refused("leader.replication.throttled.replicas", "1:").contains("must be the literal '*'"));
         for value in ["", "*", "0:1", "0:1,12:3"] {
-            let def = topic_configs::find("leader.replication.throttled.replicas").expect("a config of the table");
-            def.config.check(value).expect("a valid value");
+            let def = topic_configs::find("leader.replication.throttled.replicas").expect("the topic config is defined");
+            def.config.check(value).expect("the valid value is accepted");
         }
     }
 }

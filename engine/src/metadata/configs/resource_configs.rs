@@ -1,25 +1,25 @@
-//! The configs of groups and of subscriptions to clients' metrics: the tables, and what values are valid.
+//! Definitions and validation of the configs of groups and client metrics subscriptions.
 //!
-//! A resource of these kinds exists as soon as something is set for it, and has defaults before that. Values
-//! of a group are bounded by the broker's configs. It knows no groups: the coordinators read what is set.
+//! Such a resource exists once a config is set for it, and has the defaults until then. Broker configs limit the values
+//! of group configs. This module does not track groups; the coordinators read the stored values.
 
 use std::collections::BTreeMap;
 
 use super::broker_configs::BrokerValues;
 use super::{ConfigDef, ConfigType as T, Valid as V};
 
-/// A kind of resource, with its code (`ConfigResource.Type`).
+/// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(i8)]
 pub enum ResourceKind {
-    /// A subscription to clients' metrics.
+    /// A client metrics subscription (KIP-714).
     ClientMetrics = 16,
     /// A group of any protocol.
     Group = 32,
 }
 
 impl ResourceKind {
-    /// That of a code.
+    /// Returns the resource type with this wire code, if any.
     pub(crate) fn from_code(code: i8) -> Option<ResourceKind> {
         match code {
             16 => Some(ResourceKind::ClientMetrics),
@@ -28,7 +28,7 @@ impl ResourceKind {
         }
     }
 
-    /// Its configs, sorted by name.
+    /// Returns the config definitions of this resource type, sorted by name.
     pub(crate) fn configs(self) -> &'static [ResourceConfigDef] {
         match self {
             ResourceKind::ClientMetrics => CLIENT_METRICS_CONFIGS,
@@ -44,12 +44,12 @@ impl ResourceKind {
     }
 }
 
-/// A config of such a resource.
+/// The definition of a group or client metrics config.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct ResourceConfigDef {
-    /// Its definition.
+    /// The config's name, type, default and constraint.
     pub config: ConfigDef,
-    /// The broker configs that hold its default, its least and its greatest value, where there are such.
+    /// The names of the broker configs that set this config's default, minimum and maximum, if any.
     pub broker: Option<[&'static str; 3]>,
 }
 
@@ -153,19 +153,19 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = &[
     ),
 ];
 
-/// The configs of a subscription to clients' metrics (KIP-714), sorted by name.
+/// The configs of a client metrics subscription (KIP-714), sorted by name.
 pub(crate) const CLIENT_METRICS_CONFIGS: &[ResourceConfigDef] = &[
     def("interval.ms", T::Int, "300000", V::Between(100, 3_600_000), None),
     def("match", T::List, "", V::Any, None),
     def("metrics", T::List, "", V::Any, None),
 ];
 
-/// The config of that name.
+/// Looks up a config of the given resource type by name.
 pub(crate) fn find(kind: ResourceKind, name: &str) -> Option<&'static ResourceConfigDef> {
     kind.configs().iter().find(|def| def.config.name == name)
 }
 
-/// What a client says of itself (`ClientMetricsConfigs.ALLOWED_MATCH_PARAMS`).
+/// The client attributes that a metrics subscription can match (Kafka's `ClientMetricsConfigs.ALLOWED_MATCH_PARAMS`).
 const CLIENT_ATTRIBUTES: [&str; 7] = [
     "client_instance_id",
     "client_id",
@@ -176,11 +176,11 @@ const CLIENT_ATTRIBUTES: [&str; 7] = [
     "client_rack",
 ];
 
-/// Checks a list of `attribute=regex` over what clients say of themselves (KIP-714), as Kafka splits it. Nothing is matched
-/// here yet, and the expressions, which are Java's, are not looked at.
+/// Validates a subscription's list of `attribute=regex` (KIP-714), splitting it as Kafka does. The Java regexes are
+/// neither validated nor evaluated.
 fn check_match(value: &str) -> Result<(), String> {
     let is_right = |element: &&str| {
-        // Java leaves out what is empty at the end.
+        // Java's `split` drops trailing empty strings.
         let mut parts = element.trim_end_matches('=').split('=');
         let name = parts.next().unwrap_or_default();
         CLIENT_ATTRIBUTES.contains(&name.trim()) && parts.count() == 1
@@ -191,19 +191,19 @@ fn check_match(value: &str) -> Result<(), String> {
     }
 }
 
-/// Checks a setting alone, as far as an image needs it: known, and a value of its definition.
+/// Checks that one config is known and that its value is valid on its own, which is all that an image requires.
 ///
 /// # Errors
-/// The sentence for the client.
+/// Returns the error message for the client.
 pub(crate) fn check_one(kind: ResourceKind, name: &str, value: &str) -> Result<(), String> {
     let def = find(kind, name).ok_or_else(|| format!("Unknown {} config name: {name}", kind.noun()))?;
     def.config.check(value)
 }
 
-/// Checks all settings of a resource, alone, against the broker's bounds and together.
+/// Validates all configs of a resource: individually, against the broker's limits, and against each other.
 ///
 /// # Errors
-/// The sentence for the client.
+/// Returns the error message for the client.
 pub(crate) fn check(
     kind: ResourceKind,
     settings: &BTreeMap<String, String>,
@@ -211,7 +211,7 @@ pub(crate) fn check(
 ) -> Result<(), String> {
     for (name, value) in settings {
         check_one(kind, name, value)?;
-        let def = find(kind, name).expect("it was just found");
+        let def = find(kind, name).expect("a validated config name is defined");
         check_bounds(def, value, broker)?;
     }
     if kind == ResourceKind::ClientMetrics {
@@ -234,7 +234,7 @@ fn check_bounds(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>)
     let Some([_, least, most]) = def.broker else {
         return Ok(());
     };
-    let value: i64 = value.trim().parse().expect("a checked number");
+    let value: i64 = value.trim().parse().expect("a validated integer config parses");
     let name = def.config.name;
     if broker.known_number(least).is_some_and(|bound| value < bound) {
         return Err(format!("{name} must be greater than or equal to {least}"));
@@ -245,7 +245,7 @@ fn check_bounds(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>)
     Ok(())
 }
 
-/// The value in force of a config: what is set, else the broker's, else the definition's.
+/// Returns a config's effective value: the resource's override, else the broker's value, else the default.
 pub(crate) fn resolve(
     def: &ResourceConfigDef,
     settings: &BTreeMap<String, String>,
@@ -255,13 +255,13 @@ pub(crate) fn resolve(
     settings.get(def.config.name).map(String::as_str).or(inherited).unwrap_or_default().to_owned()
 }
 
-/// The value in force of a group's config that is a number.
+/// Returns the effective value of an integer group config.
 ///
 /// # Panics
-/// If the table has no such config.
+/// If `name` is not an integer group config.
 pub fn number(name: &str, settings: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> i64 {
-    let def = find(ResourceKind::Group, name).expect("a config of the table");
-    resolve(def, settings, broker).trim().parse().expect("values are checked before they are kept")
+    let def = find(ResourceKind::Group, name).expect("the group config is defined");
+    resolve(def, settings, broker).trim().parse().expect("stored config values have been validated")
 }
 
 #[cfg(test)]
@@ -274,7 +274,7 @@ mod tests {
             let configs = kind.configs();
             assert!(configs.is_sorted_by(|a, b| a.config.name < b.config.name));
             for def in configs {
-                let default = def.config.default.expect("a default");
+                let default = def.config.default.expect("every config has a default");
                 def.config.check(default).unwrap_or_else(|why| panic!("{why}"));
             }
         }
@@ -287,10 +287,10 @@ mod tests {
             let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             check(ResourceKind::Group, &settings, &broker)
         };
-        check(&[("consumer.session.timeout.ms", "50000")]).expect("within the bounds");
-        check(&[("consumer.session.timeout.ms", "1")]).expect_err("below the least");
-        check(&[("consumer.heartbeat.interval.ms", "15001")]).expect_err("above the greatest");
-        check(&[("consumer.pause.ms", "1")]).expect_err("no such config");
+        check(&[("consumer.session.timeout.ms", "50000")]).expect("a value within the limits is accepted");
+        check(&[("consumer.session.timeout.ms", "1")]).expect_err("a value below the minimum is rejected");
+        check(&[("consumer.heartbeat.interval.ms", "15001")]).expect_err("a value above the maximum is rejected");
+        check(&[("consumer.pause.ms", "1")]).expect_err("an unknown config is rejected");
         for (value, valid) in [("latest", true), ("by_duration:PT1H", true), ("by_duration:1h", false), ("x", false)] {
             assert_eq!(check(&[("share.auto.offset.reset", value)]).is_ok(), valid, "{value}");
         }

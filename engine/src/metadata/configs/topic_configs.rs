@@ -1,45 +1,47 @@
-//! The configs of a topic: the table, and the rules between them.
+//! Topic config definitions and validation.
 //!
-//! The table is `LogConfig.java`'s of Kafka 4.1, without `internal.segment.bytes`, and with ours,
-//! [`DURABILITY`] and [`RETENTION_TIME`]. It is sorted by name. Configs that this broker has no use for are kept and shown, because
-//! tools set them (`super::config_docs::ECHOED` names them); what would keep records elsewhere is refused.
+//! The table is that of Kafka 4.1's `LogConfig.java`, without `internal.segment.bytes` and with Corelog's
+//! [`DURABILITY`] and [`RETENTION_TIME`]. Configs without an effect are stored and reported because tools set them (see
+//! `super::config_docs::IGNORED`). Enabling tiered storage is rejected.
 
 use std::collections::BTreeMap;
 
 use super::{ConfigDef, ConfigType as T, Valid as V};
 
-/// When a producer is answered: `flushed` once the records are on stable storage, `relaxed` before.
+/// The config that sets when produce requests are acknowledged: `flushed` once the records are on stable storage,
+/// `relaxed` before that.
 pub(crate) const DURABILITY: &str = "durability";
 
-/// How old a record is to retention: `received` counts from when the broker took it, `record` from its own timestamp.
+/// The config that sets how retention measures a record's age: `received` from its arrival at the broker, `record` from
+/// its timestamp.
 pub(crate) const RETENTION_TIME: &str = "retention.time";
 
-/// A broker config that gives a topic config its value where the topic has none of its own.
+/// A broker config that provides the default of a topic config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Synonym {
     /// The broker config's name.
     pub name: &'static str,
-    /// Units of the topic config in one unit of the broker config.
+    /// The multiplier that converts the broker config's unit to the topic config's unit.
     pub factor: i64,
 }
 
 impl Synonym {
-    /// A broker's value in the topic config's unit. A negative time means "for ever" in any unit.
+    /// Converts a broker value to the topic config's unit. A negative time means "no limit" in any unit.
     pub(crate) fn scale(&self, value: &str) -> String {
         if self.factor == 1 {
             return value.to_owned();
         }
-        let number: i64 = value.trim().parse().expect("values are checked before they are kept");
+        let number: i64 = value.trim().parse().expect("stored config values have been validated");
         if number < 0 { "-1".to_owned() } else { number.saturating_mul(self.factor).to_string() }
     }
 }
 
-/// A topic config.
+/// The definition of a topic config.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct TopicConfigDef {
-    /// Its definition.
+    /// The config's name, type, default and constraint.
     pub config: ConfigDef,
-    /// Where the broker's value comes from, most specific first (`ServerTopicConfigSynonyms.java`).
+    /// The broker configs that provide the default, in order of precedence (Kafka's `ServerTopicConfigSynonyms.java`).
     pub synonyms: &'static [Synonym],
 }
 
@@ -125,29 +127,29 @@ pub(crate) const TOPIC_CONFIGS: &[TopicConfigDef] = &[
     def("unclean.leader.election.enable", T::Boolean, "false", V::Any, from!["unclean.leader.election.enable"]),
 ];
 
-/// The topic config of that name.
+/// Looks up a topic config by name.
 pub(crate) fn find(name: &str) -> Option<&'static TopicConfigDef> {
     let index = TOPIC_CONFIGS.binary_search_by(|def| def.config.name.cmp(name)).ok()?;
     Some(&TOPIC_CONFIGS[index])
 }
 
-/// Checks all settings of a topic, alone and together.
+/// Validates all configs of a topic, individually and against each other.
 ///
 /// # Errors
-/// The sentence for the client.
+/// Returns the error message for the client.
 pub(crate) fn check(settings: &BTreeMap<String, String>) -> Result<(), String> {
     check_each(settings)?;
     check_unsupported(settings)?;
     check_compaction_lags(settings)
 }
 
-/// Checks each setting alone: known, and a value of its definition.
+/// Checks that each config is known and that its value is valid on its own.
 pub(crate) fn check_each(settings: &BTreeMap<String, String>) -> Result<(), String> {
     for name in settings.keys() {
         find(name).ok_or_else(|| format!("Unknown topic config name: {name}"))?;
     }
     for (name, value) in settings {
-        find(name).expect("looked up above").config.check(value)?;
+        find(name).expect("unknown config names were rejected above").config.check(value)?;
     }
     Ok(())
 }
@@ -187,7 +189,7 @@ mod tests {
         assert_eq!(TOPIC_CONFIGS.len(), 33 + 2);
         assert!(TOPIC_CONFIGS.is_sorted_by(|a, b| a.config.name < b.config.name));
         for def in TOPIC_CONFIGS {
-            def.config.check(def.config.default.expect("a default")).expect("a valid default");
+            def.config.check(def.config.default.expect("every topic config has a default")).expect("the default is valid");
             for synonym in def.synonyms {
                 broker_configs::find(synonym.name).expect("a synonym is a broker config");
             }
@@ -202,11 +204,11 @@ mod tests {
         };
         check(&[("cleanup.policy", "compact,delete"), ("retention.ms", "-1")]).expect("valid settings");
         assert_eq!(check(&[("nosuch", "1")]), Err("Unknown topic config name: nosuch".to_owned()));
-        check(&[("remote.storage.enable", "true")]).expect_err("no tiered storage here");
+        check(&[("remote.storage.enable", "true")]).expect_err("tiered storage is rejected");
         for name in ["unclean.leader.election.enable", "remote.log.copy.disable", "remote.log.delete.on.disable"] {
-            check(&[(name, "true")]).expect("what means nothing here is kept and shown");
+            check(&[(name, "true")]).expect("the config is accepted");
         }
-        check(&[("min.compaction.lag.ms", "10"), ("max.compaction.lag.ms", "9")]).expect_err("a conflict");
-        check(&[("durability", "maybe")]).expect_err("neither flushed nor relaxed");
+        check(&[("min.compaction.lag.ms", "10"), ("max.compaction.lag.ms", "9")]).expect_err("a minimum lag above the maximum is rejected");
+        check(&[("durability", "maybe")]).expect_err("an unknown durability is rejected");
     }
 }

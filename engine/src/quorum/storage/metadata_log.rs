@@ -1,13 +1,15 @@
-//! The metadata log: batches of records, in order, in two files that mirror each other.
+//! The metadata log: an ordered sequence of opaque record batches, stored in two mirrored files.
 //!
-//! Few bytes that everything depends on: so each append is durable in both mirrors before it counts, and one
-//! damaged byte, or one lost file, loses nothing. When the log has grown it is written anew as a snapshot, the
-//! next generation. The invariant: at every moment, also in the middle of a compaction or of a repair, files
-//! with their final names hold every acknowledged record. It does not know what records mean.
+//! The log is small and everything depends on it, so an append completes only when it is durable in both mirrors. One
+//! corrupt byte or one lost file therefore loses nothing. When the log has grown, compaction replaces it with a
+//! snapshot, which starts the next generation.
 //!
-//! Files of the directory: `log-a` and `log-b`; `log-a.new` and `log-b.new` while they are written anew. A new
-//! pair is durable as a whole before `log-a` is replaced, and that before `log-b`; appends go on only after
-//! both. So of two mirrors of different generations the newer one has all, and the older one lacks nothing.
+//! The mirrors are `log-a` and `log-b`; replacements are written as `log-a.new` and `log-b.new`. Both new files are
+//! made durable, then `log-a` is replaced, then `log-b`, and only then do appends resume. If a crash leaves mirrors of
+//! different generations, each of them is complete.
+//!
+//! Invariant: the files with final names hold every acknowledged record at all times, including during compaction and
+//! repair.
 
 mod frame;
 mod recovery;
@@ -31,56 +33,57 @@ use crate::io::fault::{DiskFault, despite_lacks};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::METADATA_START_BYTES;
 
-/// Most bytes of one batch's payload. 16 MiB.
+/// Maximum payload size of one batch: 16 MiB.
 pub(crate) const MAX_BATCH_BYTES: usize = MAX_PAYLOAD_BYTES;
-/// Bytes of appends after which a compaction is worth its while, beside twice the snapshot's size. 4 MiB.
+/// The log is compacted once the bytes appended since its snapshot exceed twice the snapshot's size plus this amount (4
+/// MiB).
 pub(crate) const COMPACT_AFTER_BYTES: u64 = 4 << 20;
 
 const NAMES: [&str; 2] = ["log-a", "log-b"];
 const NEW_NAMES: [&str; 2] = ["log-a.new", "log-b.new"];
-/// By how much the files grow ahead of appends, so that a full disk refuses an append before it has begun.
+/// Preallocation step of the mirrors, so that on a full disk an append fails before anything is written.
 const GROWTH_BYTES: u64 = 1 << 20;
-/// The longest single read or write.
+/// Maximum size of one I/O operation when a whole mirror is read or written.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How long a start waits for the writes of a process that has just died.
+/// How long startup waits for a file lock, which a dead process holds until its pending writes complete.
 const LOCK_PATIENCE: Duration = Duration::from_secs(30);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// Why the log cannot be opened.
+/// An error from opening or compacting the metadata log.
 #[derive(Debug, Error)]
 pub(crate) enum MetadataLogError {
-    /// Neither mirror can be read from its start.
-    #[error("both files of the metadata log in {0} are damaged at their start; restore the newest copy of one of them")]
+    /// Neither mirror has a valid file header.
+    #[error("both copies of the metadata log in {0} have a corrupt header; restore either file from the newest backup")]
     NoHeader(PathBuf),
-    /// Acknowledged records are damaged in both mirrors.
+    /// Acknowledged records are corrupt in both mirrors.
     #[error(
-        "both files of the metadata log are damaged at byte {position}, and records follow that were acknowledged; \
-         restore the newest copy of one of the files"
+        "both copies of the metadata log are corrupt at byte {position}, and acknowledged records follow; \
+         restore either file from the newest backup"
     )]
     Damaged {
-        /// Where in the files.
+        /// Byte position of the first frame that is corrupt in both mirrors.
         position: u64,
     },
-    /// The device does not give what may be acknowledged records.
-    #[error("neither file of the metadata log can be read from byte {position} on; the device returns errors")]
+    /// Both mirrors have unreadable blocks that may hold acknowledged records.
+    #[error("neither copy of the metadata log is readable from byte {position} onwards; the device returns I/O errors")]
     Unreadable {
-        /// Where in the files.
+        /// Byte position at which the readable log ends.
         position: u64,
     },
-    /// Another process uses the files.
+    /// Another process holds the lock on this file.
     #[error("{0} is locked by another process")]
     Locked(PathBuf),
-    /// An operation failed.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file or directory.
+        /// The file or directory that the operation was applied to.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Names the path of a failed operation.
+/// Adds the affected path to an I/O error.
 trait At<T> {
     fn at(self, path: &Path) -> Result<T, MetadataLogError>;
 }
@@ -91,46 +94,49 @@ impl<T> At<T> for io::Result<T> {
     }
 }
 
-/// What the log held when it was opened.
+/// The contents of the metadata log when it was opened, and the repairs made.
 #[derive(Debug)]
 pub(crate) struct Recovered {
-    /// The snapshot's batches, whose indexes mean nothing, then those after it.
+    /// The snapshot's batches, followed by the batches appended since. The indexes of snapshot batches are meaningless.
     pub batches: Vec<Batch>,
-    /// The index of the last record; −1 for none.
+    /// The index of the last record; -1 if the log is empty.
     pub last_index: i64,
-    /// What was repaired, a sentence each.
+    /// One human-readable message for each repair made.
     pub repairs: Vec<String>,
-    /// Whether a mirror was damaged, behind or missing: more than an append that was cut off.
+    /// True if a mirror was corrupt, outdated or missing. Discarding a torn append does not count.
     pub was_mended: bool,
 }
 
-/// The open log. After a failed append it takes no more: what is on disk is then known only to a restart.
+/// An open metadata log. After a failed write it rejects further appends, because only a restart can determine what is
+/// on disk.
 pub(crate) struct MetadataLog {
     io: Io,
     directory: PathBuf,
     files: [File; 2],
     header: FileHeader,
-    /// Where the next frame goes: its place in the chain, and in the files.
+    /// The chain fields of the next frame, which will be written at byte `position`.
     next: Place,
     position: u64,
     next_index: i64,
-    /// How far the files have been grown, also in earlier lives: a full disk may refuse even what a file has (XFS).
+    /// Bytes preallocated in both files, including by earlier runs. Tracked because on a full disk XFS can fail to
+    /// allocate even a range that the file already has.
     allocated: u64,
-    /// Where a compaction is tried again after one that failed.
+    /// After a failed compaction, the byte position that the log must reach before the next attempt.
     compact_from: u64,
     failed: bool,
 }
 
 impl MetadataLog {
-    /// Whether a directory has one.
+    /// Returns true if `directory` contains a metadata log.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the directory cannot be listed.
     pub(crate) async fn is_in(io: &Io, directory: &Path) -> io::Result<bool> {
         Ok(io.read_dir(directory).await?.iter().any(|entry| NAMES.contains(&entry.name.as_str())))
     }
 
-    /// The bytes of the longer one of the mirrors that can be asked: so many are written where the other one is damaged.
+    /// Returns the size in bytes of the larger accessible mirror, which is how much a repair of the other mirror
+    /// writes.
     pub(crate) async fn longest_mirror(io: &Io, directory: &Path) -> u64 {
         let mut longest = 0;
         for name in NAMES {
@@ -140,15 +146,15 @@ impl MetadataLog {
         longest
     }
 
-    /// Opens the log in `directory`, which is made if it is absent, and makes both mirrors whole.
+    /// Opens the log in `directory`, creating both if necessary, and repairs each mirror from the other.
     ///
     /// # Errors
-    /// If acknowledged records are lost, or the disk fails.
+    /// If acknowledged records are lost, or on an I/O error.
     pub(crate) async fn open(io: &Io, directory: &Path) -> Result<(MetadataLog, Recovered), MetadataLogError> {
         make_directory(io, directory).await?;
         let finals = [read(io, directory, NAMES[0]).await?, read(io, directory, NAMES[1]).await?];
         let (mut log, recovered) = if finals.iter().all(Option::is_none) {
-            // Nothing has been acknowledged before both files have their names.
+            // Nothing is acknowledged before both files have their final names.
             MetadataLog::create(io, directory).await?
         } else {
             MetadataLog::recover(io, directory, finals).await?
@@ -164,16 +170,16 @@ impl MetadataLog {
         Ok((log, recovered))
     }
 
-    /// What the log in `directory` holds, for who only looks: nothing is locked, mended or flushed. With it which mirrors are
-    /// not as they should be.
+    /// Reads the log in `directory` without locking, repairing or flushing. Returns its batches and the names of the
+    /// mirrors that need repair.
     ///
     /// # Errors
-    /// As [`MetadataLog::open`]; if there is none its files are [`MetadataLogError::NoHeader`].
+    /// As for [`MetadataLog::open`]. A missing log gives [`MetadataLogError::NoHeader`].
     pub(crate) async fn look(io: &Io, directory: &Path) -> Result<(Vec<Batch>, Vec<&'static str>), MetadataLogError> {
         let finals = [look_at(io, directory, NAMES[0]).await?, look_at(io, directory, NAMES[1]).await?];
         let news = [look_at(io, directory, NEW_NAMES[0]).await?, look_at(io, directory, NEW_NAMES[1]).await?];
         let (_, whole) = agree(directory, &finals, &news)?;
-        // One that an append was cut off in is as it should be.
+        // A mirror that ends in a torn append counts as intact.
         let is_whole = |copy: &Option<(File, Copy)>| {
             copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&whole.content))
         };
@@ -199,7 +205,7 @@ impl MetadataLog {
         let (header, whole) = agree(directory, &finals, &news)?;
         drop(news);
         let mut mended = Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_mended: false };
-        // What is written anew has as much room for appends as it had: a disk that is full gives none later.
+        // A rewritten mirror keeps its preallocated size, because a full disk could not provide it later.
         let room = finals.iter().flatten().map(|(_, copy)| copy.bytes.len() as u64).max().unwrap_or(0);
         let [a, b] = finals;
         let files = [
@@ -237,38 +243,38 @@ impl MetadataLog {
         }
     }
 
-    /// The index of the last record; −1 for none.
+    /// Returns the index of the last record; -1 if the log is empty.
     pub(crate) fn last_index(&self) -> i64 {
         self.next_index - 1
     }
 
-    /// Whether an append or a compaction has failed in such a way that only a restart can tell what is on disk.
+    /// Returns true if a failed append or compaction left the files in an unknown state, which only a restart resolves.
     pub(crate) fn has_failed(&self) -> bool {
         self.failed
     }
 
-    /// Appends a batch of `count` records; complete when it is durable in both mirrors. The index of its last
+    /// Appends a batch of `count` records and waits until it is durable in both mirrors. Returns the index of its last
     /// record.
     ///
     /// # Errors
-    /// A lack of space, descriptors or memory to grow the files; nothing has happened then. With any other error the batch may or may
-    /// not be found by the next start, and the log takes no more.
+    /// If space, file descriptors or memory run out while growing the files, the log is unchanged. After a failed
+    /// write, the batch may or may not survive a restart, and the log rejects further appends.
     ///
     /// # Panics
-    /// If the payload is empty or larger than [`MAX_BATCH_BYTES`].
+    /// If the batch is empty or its payload exceeds [`MAX_BATCH_BYTES`].
     pub(crate) async fn append(&mut self, term: i32, count: u32, payload: Bytes) -> io::Result<i64> {
-        assert!(count > 0 && !payload.is_empty(), "a batch holds records");
+        assert!(count > 0 && !payload.is_empty(), "a metadata batch must not be empty");
         self.check_not_failed()?;
         if !self.is_there() {
             self.failed = true;
-            return Err(io::Error::other("its files were removed under this broker"));
+            return Err(io::Error::other("the metadata log's files were deleted while the broker was running"));
         }
         let batch = Batch { term, index: self.next_index, count, payload };
         let (buffer, crc) = frame::encode(&self.next, &batch);
         let size = buffer.len() as u64;
         self.grow(self.position + size).await?;
         let bytes = buffer.freeze();
-        // Failed until proved otherwise: also if this future is dropped half way.
+        // Set in advance, so that the log also counts as failed if this future is dropped mid-write.
         self.failed = true;
         let [a, b] = &self.files;
         let (a, b) = zip(self.write(a, bytes.clone()), self.write(b, bytes.clone())).await;
@@ -280,13 +286,13 @@ impl MetadataLog {
         Ok(self.last_index())
     }
 
-    /// Writes to one mirror. A lack is waited out: given up now, the batch might be whole in the other one, and the next batch
-    /// would take its place.
+    /// Durably writes to one mirror, retrying on resource exhaustion. Failing instead could leave the batch complete in
+    /// the other mirror, at a position that the next batch would reuse.
     async fn write(&self, mirror: &File, bytes: Bytes) -> io::Result<()> {
         mirror.write_durable_despite_lacks(&self.io, self.position, bytes).await
     }
 
-    /// Whether both files still have a name. What is written to others is lost with this process.
+    /// Returns false if either mirror has been unlinked. Data written to such a file is lost when the process exits.
     pub(crate) fn is_there(&self) -> bool {
         self.files.iter().all(File::has_name)
     }
@@ -298,8 +304,8 @@ impl MetadataLog {
         }
     }
 
-    /// Makes room up to `end`, in steps, and for one step more: on a full disk topics can then still be deleted. If it has no
-    /// such room, just up to `end`.
+    /// Preallocates both files up to `end` plus at least one spare step, so that topics can still be deleted on a full
+    /// disk. Falls back to exactly `end` if space is short.
     async fn grow(&mut self, end: u64) -> io::Result<()> {
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
             Err(error) if DiskFault::lack(&error).is_some() => self.allocate(end).await,
@@ -313,7 +319,7 @@ impl MetadataLog {
         }
         for file in &self.files {
             match file.allocate(self.allocated, end - self.allocated).await {
-                // Not every filesystem can; then the write itself makes the room.
+                // Not every file system supports preallocation; the write then allocates the space.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
                 result => result?,
             }
@@ -322,23 +328,24 @@ impl MetadataLog {
         Ok(())
     }
 
-    /// Whether the log has grown so much that a snapshot should replace it.
+    /// Returns true if the log has grown enough that a snapshot should replace it.
     pub(crate) fn wants_compaction(&self) -> bool {
         let appended = self.position - self.header.snapshot_end;
         appended > COMPACT_AFTER_BYTES + 2 * self.header.snapshot_end && self.position >= self.compact_from
     }
 
-    /// Replaces the log by a snapshot of it: `batches` of (count, payload), which together say what all records
-    /// up to the last one say. Appends go on after it.
+    /// Replaces the log with a snapshot. `batches` holds `(record count, payload)` pairs that must represent the state
+    /// after the last record. Later appends follow the snapshot.
     ///
     /// # Errors
-    /// If the disk fails or is full. Nothing is lost; [`MetadataLog::has_failed`] says whether it may go on.
+    /// On an I/O error or a full disk. No records are lost; [`MetadataLog::has_failed`] tells whether the log is still
+    /// usable.
     pub(crate) async fn compact(&mut self, term: i32, batches: Vec<(u32, Bytes)>) -> Result<(), MetadataLogError> {
         self.check_not_failed().at(&self.directory)?;
         self.compact_from = self.position + GROWTH_BYTES;
         let (header, content, next) = self.snapshot(term, batches);
         let files = write_pair(&self.io, &self.directory, &content).await?;
-        // Before the first new name has been taken nothing has happened.
+        // The log is unchanged until the first rename succeeds.
         if let Err(error) = self.io.rename(&self.directory.join(NEW_NAMES[0]), &self.directory.join(NAMES[0])).await {
             self.failed = DiskFault::lack(&error).is_none();
             return Err(error).at(&self.directory);
@@ -352,7 +359,7 @@ impl MetadataLog {
         self.position = content.len() as u64;
         self.allocated = self.position;
         self.compact_from = 0;
-        // On a full disk the next record may be what makes room: the deletion of a topic.
+        // Preallocate now: on a full disk, the next record may be the topic deletion that frees space.
         match self.allocate(self.position + METADATA_START_BYTES).await {
             Err(error) if DiskFault::lack(&error).is_some() => Ok(()),
             result => result.at(&self.directory),
@@ -381,7 +388,8 @@ impl MetadataLog {
     }
 }
 
-/// What all files together say the log is. While the second mirror still waits for its new name it can help already.
+/// Reconstructs the newest generation of the log from all its files, including a `.new` file that has not been renamed
+/// yet.
 fn agree(
     directory: &Path,
     finals: &[Option<(File, Copy)>; 2],
@@ -397,8 +405,8 @@ fn agree(
     Ok((header, whole))
 }
 
-/// The header of the very first pair, if only one of it has got its name, and that one is damaged: nothing has been
-/// acknowledged then. Of any later pair both have had a name.
+/// Returns the generation 1 header from a `.new` file, for the case where creation renamed only one mirror and that
+/// mirror is corrupt. Nothing was acknowledged at that point. In later generations both final names exist.
 fn header_of_first(finals: &[Option<(File, Copy)>; 2], news: &[Option<(File, Copy)>; 2]) -> Option<FileHeader> {
     let waiting = finals.iter().zip(news).filter(|(named, _)| named.is_none()).find_map(|(_, new)| new.as_ref());
     waiting.and_then(|(_, copy)| copy.header()).filter(|header| header.generation == 1)
@@ -409,7 +417,7 @@ async fn make_directory(io: &Io, directory: &Path) -> Result<(), MetadataLogErro
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         result => result.at(directory)?,
     }
-    let parent = directory.parent().expect("the metadata's directory lies in the data directory");
+    let parent = directory.parent().expect("the metadata directory has a parent directory");
     io.sync_dir(parent).await.at(parent)
 }
 
@@ -420,7 +428,8 @@ async fn remove(io: &Io, path: &Path) -> Result<(), MetadataLogError> {
     }
 }
 
-/// Opens, locks and reads a file; `None` if there is none. With the lock no write of a dead process is pending.
+/// Opens, locks and reads a mirror. Returns `None` if it does not exist. The lock guarantees that no write of a dead
+/// process is pending.
 async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Copy)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::ReadWrite).await {
@@ -432,7 +441,7 @@ async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Cop
     Ok(Some((file, copy)))
 }
 
-/// As [`read`], without a lock.
+/// Like [`read`], but read-only and without locking.
 async fn look_at(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Copy)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::Read).await {
@@ -453,8 +462,8 @@ async fn read_all(io: &Io, file: &File) -> io::Result<Copy> {
     Ok(copy)
 }
 
-/// Reads on, as far as one chunk, with zeros for the blocks that cannot be read. A lack says nothing of them: it is waited
-/// out.
+/// Reads the next chunk of `file` into `copy`, with zeros for unreadable blocks. Resource exhaustion is retried and
+/// does not mark blocks unreadable.
 async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut Copy) -> io::Result<()> {
     let start = copy.bytes.len();
     let end = round_up(length).min(start + CHUNK_BYTES);
@@ -462,7 +471,7 @@ async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut Copy) -> io:
     let (bytes, unreadable) = despite_lacks(io, "a read of the metadata log", read).await?;
     copy.bytes.extend_from_slice(&bytes);
     copy.unreadable_to = unreadable.last().map_or(copy.unreadable_to, |block| *block as usize + BLOCK);
-    // A file that is shorter than it said ends here, with zeros.
+    // Pad a short read with zeros.
     copy.bytes.resize(end, 0);
     Ok(())
 }
@@ -478,8 +487,8 @@ async fn lock(io: &Io, file: &File, path: &Path) -> Result<(), MetadataLogError>
     Ok(())
 }
 
-/// Writes a file of another name with this content, and with `room` for more if the disk has that; durable, with its name,
-/// and locked.
+/// Durably creates and locks the `.new` file of mirror `which` with `content`. Preallocates it to `capacity` bytes if
+/// the disk has space.
 async fn write_new(
     io: &Io,
     directory: &Path,
@@ -488,14 +497,14 @@ async fn write_new(
     room: u64,
 ) -> Result<File, MetadataLogError> {
     let path = directory.join(NEW_NAMES[which]);
-    // Not written over: a dead process may still have a write to that one under way.
+    // Remove instead of overwriting: a dead process may still have a write to the old file in flight.
     remove(io, &path).await?;
     let file = io.open(&path, OpenMode::CreateNew).await.at(&path)?;
     lock(io, &file, &path).await?;
     if room > content.len() as u64
         && let Err(error) = file.allocate(0, room).await
     {
-        tracing::warn!("{} has no room for appends yet: {error}", path.display());
+        tracing::warn!("cannot preallocate disk space for {}; the next append will try again: {error}", path.display());
     }
     for (position, chunk) in (0..).step_by(CHUNK_BYTES).zip(content.chunks(CHUNK_BYTES)) {
         file.write_at(position, Buffer::copy_of(chunk).freeze()).await.at(&path)?;
@@ -515,7 +524,8 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
     Ok([write_new(io, directory, 0, content, 0).await?, write_new(io, directory, 1, content, 0).await?])
 }
 
-/// Behind the rename of the first mirror there is no way back: what lacks something is done again.
+/// Completes a compaction after the first mirror has been renamed. That rename cannot be undone, so each step is
+/// retried on resource exhaustion.
 async fn rename_rest(io: &Io, directory: &Path) -> io::Result<()> {
     let (from, to) = (directory.join(NEW_NAMES[1]), directory.join(NAMES[1]));
     let what = "a compaction of the metadata log";
@@ -531,7 +541,8 @@ async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2],
     Ok(files)
 }
 
-/// Makes one mirror whole: flushes it if it is, for what was read may sit in a volatile cache; else replaces it.
+/// Makes one mirror match the recovered log. A mirror that differs is replaced. One that matches is flushed, because
+/// the data read may be only in a volatile cache.
 async fn repair(
     io: &Io,
     directory: &Path,
@@ -547,15 +558,15 @@ async fn repair(
             return Ok(file);
         }
         Some((_, copy)) if copy.unreadable_to == 0 && copy.bytes.starts_with(&whole.content) => {
-            "ended in an append that was never acknowledged; it was taken off"
+            "ended in an incomplete, unacknowledged write, which was discarded"
         }
         Some(_) => {
             mended.was_mended = true;
-            "was damaged, behind or unfinished; it was written anew from its mirror"
+            "was corrupt, outdated or incomplete; it was rebuilt from its mirror"
         }
         None => {
             mended.was_mended = true;
-            "was missing; it was written anew from its mirror"
+            "was missing; it was rebuilt from its mirror"
         }
     };
     mended.repairs.push(format!("{} {what}", path.display()));

@@ -1,9 +1,11 @@
-//! What a member of the quorum keeps on its disk: who it is, its founding, its vote, and Raft's entries.
+//! A quorum member's persistent state: its identity, bootstrap record, Raft vote and log entries.
 //!
-//! All of it is notes, appended to the two mirrors of a [`MetadataLog`]: an entry of an index that there is already stands for a cut
-//! there. So nothing is written over, and a vote is as safe from damage as an entry. The invariant: every prefix of the notes is a
-//! state that Raft may start from. When the entries have grown a snapshot takes their place, in new files. Those
-//! behind it are all in memory.
+//! Everything is stored as records appended to the two mirrors of a [`MetadataLog`]. An entry whose index already
+//! exists implies a truncation at that index. Nothing is overwritten, so a vote is as well protected against corruption
+//! as an entry. When the log has grown enough, it is rewritten to new files that begin with a snapshot. All entries
+//! after the snapshot are also kept in memory.
+//!
+//! Invariant: every prefix of the records is a valid state for Raft to start from.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,25 +27,28 @@ use crate::quorum::founding::{Founding, Identity};
 use crate::quorum::message::SnapshotPart;
 use crate::quorum::snapshot_batches;
 
-/// The most that an entry holds, in bytes.
+/// Maximum data size of one Raft entry, in bytes.
 pub(in crate::quorum) const ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 
-/// The term of every batch of notes. Those of a broker that is alone have 0, and hold records.
+/// The value of the term field that marks a batch as holding `RaftLogRecord`s. Single-node batches have 0 and hold
+/// metadata records directly.
 const NOTES: i32 = 1;
-/// The newest entries before a snapshot stay in memory, for who is only a little behind: this part of what makes one due.
+/// After a snapshot, the latest entries stay in memory for slightly lagging nodes, up to the snapshot threshold divided
+/// by this.
 const PART_KEPT: u64 = 4;
-/// Between two tries to write a snapshot that there is no doing without.
+/// Delay between attempts to write a snapshot that Raft requires in order to continue.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Whether these are of a node of a cluster.
+/// Returns true if the batches were written in cluster mode.
 pub(in crate::quorum) fn are_notes(batches: &[Batch]) -> bool {
     batches.first().is_some_and(|first| first.term == NOTES)
 }
 
-/// The records of a metadata log of either kind that are known to be committed, each run of them with its index and term.
+/// Returns the encoded metadata records known to be committed in a single-node or Raft log, each chunk with its (index,
+/// term).
 ///
 /// # Errors
-/// If a newer version has written it.
+/// If the log cannot be decoded, as when a newer version wrote it.
 pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u64), Bytes)>> {
     if !are_notes(&batches) {
         return Ok(batches.into_iter().map(|batch| ((batch.index as u64, 0), batch.payload)).collect());
@@ -54,30 +59,31 @@ pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u6
     Ok(snapshot.into_iter().map(|records| (base, records)).chain(entries).collect())
 }
 
-/// One thing that is kept.
+/// One record in a quorum member's on-disk log.
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::quorum) enum Note {
-    /// The first of all (rule F0 of the model `founding`).
+    /// The directory's identity. Always the first record (bootstrap F0: durable before anything is sent).
     Identity(Identity),
     Founding(Founding),
-    /// A process has the directory.
+    /// An incarnation with this id has started on the directory.
     Started(Uuid),
-    /// The metadata has its registration: those before it are of no interest any more.
+    /// This incarnation's registration is in the metadata, so earlier incarnations can be forgotten.
     Registered(Uuid),
-    /// Term, vote, and an index that is committed and among the notes before.
+    /// Raft's hard state: term, vote and commit index. The commit index refers to an entry written before this record.
     Vote(u64, u64, u64),
     Entry(Entry),
-    /// The entries up to that index, of that term, are gone; the records of their image follow.
+    /// A snapshot replaces the entries up to this (index, term). Its contents follow as `Records`.
     Snapshot(u64, u64),
     Records(Bytes),
-    /// One for each time that an operator has had a voter go on alone; the founding is the last one's.
+    /// The cluster epochs, one for each `force-standalone`. The stored bootstrap record belongs to the last.
     ClusterEpochs(Vec<u32>),
-    /// The founding can never have a majority (F6).
+    /// The bootstrap record can never reach a majority, so it may be aborted (bootstrap F6).
     Doomed,
-    /// By their ids in Raft: the last committed entry that other voters have said to have on stable storage.
+    /// The last committed index that each other voter has reported as durable, by Raft id. Used to detect restored
+    /// disks.
     Others(BTreeMap<u64, u64>),
-    /// Records of the image at that offset, which it has had before its disk was marked as restored. Only an operator's rescue reads
-    /// them; the next snapshot leaves them out.
+    /// Part of the image at this offset, saved when the disk was marked as restored. Only disaster recovery reads it,
+    /// and the next snapshot drops it.
     SetAside(u64, Bytes),
 }
 variants!(Note {
@@ -97,7 +103,7 @@ variants!(Note {
 
 impl Field for Entry {
     fn put(&self, out: &mut Encoder) {
-        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "voters follow the image");
+        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "only normal Raft entries are allowed; voter changes are metadata records");
         ((self.term, self.index), self.data.clone()).put(out);
     }
 
@@ -107,26 +113,26 @@ impl Field for Entry {
     }
 }
 
-/// What the notes say together. All of it is durable.
+/// The state obtained by replaying all log records. All of it is durable.
 #[derive(Debug, Default)]
 pub(in crate::quorum) struct Kept {
     pub identity: Option<Identity>,
     pub founding: Option<Founding>,
     pub cluster_epochs: Vec<u32>,
     pub is_doomed: bool,
-    /// See [`Note::Others`].
+    /// The last durable committed index of each other voter; see [`RaftLogRecord::PeerProgress`].
     pub others: BTreeMap<u64, u64>,
-    /// The last process that is known to be registered, and all since.
+    /// The last incarnation known to be registered, and all later ones.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
-    /// Index and term of the entry before the first.
+    /// Index and term of the entry just before `entries`.
     base: (u64, u64),
     entries: Vec<Entry>,
-    /// The records of the snapshot, until they are taken.
+    /// The encoded snapshot read at startup, until it is taken.
     snapshot: Vec<Bytes>,
-    /// See [`Note::SetAside`]; likewise.
+    /// The offset and contents of the image in [`RaftLogRecord::SavedImage`] records, until it is taken.
     set_aside: (u64, Vec<Bytes>),
-    /// What its records take, and the entries since, in bytes.
+    /// Size of the last snapshot in bytes. `grown_bytes` is the size of the entries appended since.
     snapshot_bytes: u64,
     grown_bytes: u64,
 }
@@ -137,7 +143,7 @@ impl Kept {
         for mut batch in batches {
             let read = (0..batch.count).try_for_each(|_| kept.add(Note::get(&mut batch.payload)?));
             if read.is_none() || !batch.payload.is_empty() {
-                let why = "the metadata log holds what this version of Corelog does not know";
+                let why = "the metadata log contains a record that this version of Corelog cannot read";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, why));
             }
         }
@@ -148,7 +154,8 @@ impl Kept {
         self.cluster_epochs.last().copied().unwrap_or(0)
     }
 
-    /// Who it is.
+    /// Returns the records with which a rewritten log begins: identity, bootstrap record, cluster epochs and
+    /// incarnations.
     fn head(&self) -> Vec<Note> {
         let mut notes: Vec<Note> = self.identity.iter().cloned().map(Note::Identity).collect();
         notes.extend(self.founding.iter().cloned().map(Note::Founding));
@@ -161,7 +168,7 @@ impl Kept {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// `None` if no member writes that after what it has.
+    /// Applies a record. Returns `None` if it is not valid in the current state.
     fn add(&mut self, note: Note) -> Option<()> {
         match note {
             Note::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
@@ -216,7 +223,7 @@ fn bytes_of(entry: &Entry) -> u64 {
     (size_of::<Entry>() + entry.data.len()) as u64
 }
 
-/// Notes in as few batches as they fit in, each with their count.
+/// Encodes records into as few batches as possible, each with its record count.
 fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
     let mut batches: Vec<(u32, Vec<u8>)> = Vec::new();
     for note in notes {
@@ -234,12 +241,12 @@ fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
     batches.into_iter().map(|(count, payload)| (count, payload.into())).collect()
 }
 
-/// A directory's id in Raft: so a new disk is a new peer, whatever its node's id is.
+/// Derives a Raft id from a directory id, so that a replaced disk is a new Raft peer even with the same node id.
 pub(in crate::quorum) fn quorum_id(directory_id: Uuid) -> u64 {
-    u64::from_be_bytes(*directory_id.0.first_chunk().expect("it has 16 bytes")).max(1)
+    u64::from_be_bytes(*directory_id.0.first_chunk().expect("a UUID is at least 8 bytes long")).max(1)
 }
 
-/// See the module.
+/// A quorum member's durable log, which also implements Raft's `Storage`.
 pub(in crate::quorum) struct RaftLog {
     io: Io,
     files: MetadataLog,
@@ -247,11 +254,11 @@ pub(in crate::quorum) struct RaftLog {
 }
 
 impl RaftLog {
-    /// Opens the one in `directory`, which is made if it is absent. If it is that of a broker that was alone, this holds nothing, and
-    /// comes with that one's image for [`RaftLog::begin_with`].
+    /// Opens or creates the log in `directory`. For a single-node log, returns an empty Raft log together with the old
+    /// image, to pass to [`RaftLog::init_from_image`].
     ///
     /// # Errors
-    /// A sentence for the operator.
+    /// If the log cannot be opened or decoded. The message is meant for the operator.
     pub(in crate::quorum) async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Option<MetadataImage>)> {
         let (files, recovered) = MetadataLog::open(io, directory).await.map_err(io::Error::other)?;
         recovered.repairs.iter().for_each(|repair| tracing::warn!("{repair}"));
@@ -264,7 +271,7 @@ impl RaftLog {
         Ok((RaftLog { io: io.clone(), files, kept: Kept::default() }, Some(image)))
     }
 
-    /// Takes the place of the log of a broker that was alone.
+    /// Replaces a single-node log with a Raft log that starts from a snapshot of `image`.
     pub(in crate::quorum) async fn begin_with(
         &mut self,
         identity: Identity,
@@ -278,25 +285,27 @@ impl RaftLog {
         Ok(())
     }
 
-    /// These take the place of all that it has.
+    /// Atomically replaces the whole log with the given records.
     pub(in crate::quorum) async fn begin_anew(&mut self, notes: Vec<Note>) -> io::Result<()> {
         self.kept = self.replace_files(notes).await?;
         Ok(())
     }
 
-    /// It gives up its vote and its entries for the cluster that has gone on without it.
+    /// Discards the vote and all entries, in order to join the cluster epoch created by another node's
+    /// `force-standalone`.
     pub(in crate::quorum) async fn give_way(&mut self, founding: Founding, cluster_epochs: Vec<u32>) -> io::Result<()> {
         (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
         self.begin_anew(self.kept.head()).await
     }
 
-    /// It gives up its entries, and is another disk from now on: that has no vote, and its broker no seat. `image` is set aside.
+    /// Discards all entries and takes a new directory id, so that the node loses its vote and its broker leaves every
+    /// ISR and ELR. Saves `image` for disaster recovery.
     pub(in crate::quorum) async fn become_other(
         &mut self,
         directory_id: Uuid,
         image: Option<&MetadataImage>,
     ) -> io::Result<()> {
-        self.kept.identity.as_mut().expect("a voter has one").directory_id = directory_id;
+        self.kept.identity.as_mut().expect("an initialized log must have an identity").directory_id = directory_id;
         let mut notes = self.kept.head();
         if let Some(image) = image {
             let set_aside = |(_, records)| Note::SetAside(image.offset as u64, records);
@@ -305,7 +314,7 @@ impl RaftLog {
         self.begin_anew(notes).await
     }
 
-    /// It begins that cluster, with `image`, so many terms later.
+    /// Rewrites the log to start a new cluster epoch from `image`, advancing the term by `terms`.
     pub(in crate::quorum) async fn go_on_alone(
         &mut self,
         founding: Founding,
@@ -316,27 +325,28 @@ impl RaftLog {
         assert_eq!(founding.voters.len(), 1, "force-standalone must leave exactly one voter");
         assert!(cluster_epochs.len() > self.kept.cluster_epochs.len(), "force-standalone must add a cluster epoch");
         (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
-        // They give up their entries when they hear of it.
+        // The other voters discard their entries when they learn of the new cluster epoch.
         self.kept.others.clear();
         let term = self.kept.hard_state.term + terms;
         self.kept = self.write_anew(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
         Ok(())
     }
 
-    /// What the snapshot that a start has found makes, with all entries; `None` if it has no entry.
+    /// Builds an image from the snapshot read at startup and all entries, committed or not. Returns `None` if the log
+    /// is empty.
     pub(in crate::quorum) fn take_last_image(&mut self) -> io::Result<Option<MetadataImage>> {
         let snapshot = std::mem::take(&mut self.kept.snapshot);
         let entries = self.kept.entries.iter().map(|entry| entry.data.clone());
         image_of(self.kept.last_index(), snapshot.into_iter().chain(entries))
     }
 
-    /// What was set aside, if anything.
+    /// Takes the image saved by `mark-restored`, if there is one.
     pub(in crate::quorum) fn take_image_set_aside(&mut self) -> io::Result<Option<MetadataImage>> {
         let (offset, records) = std::mem::take(&mut self.kept.set_aside);
         image_of(offset, records.into_iter())
     }
 
-    /// The snapshot that a start has found.
+    /// Takes the snapshot read at startup, as a sequence of parts.
     pub(in crate::quorum) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
         self.kept.set_aside = Default::default();
         let ((index, term), count) = (self.kept.base, self.kept.snapshot.len() as u32);
@@ -344,12 +354,12 @@ impl RaftLog {
         (0..).zip(std::mem::take(&mut self.kept.snapshot)).map(part)
     }
 
-    /// The index of the entry before the first that it has.
+    /// Returns the index just before the first retained entry.
     pub(in crate::quorum) fn base_index(&self) -> u64 {
         self.kept.base.0
     }
 
-    /// The first of these, and as many more as have `most_bytes` with it.
+    /// Returns the entries in `indexes`, up to a total of `max_bytes` but always at least the first.
     pub(in crate::quorum) fn entries_within(&self, indexes: Range<u64>, most_bytes: u64) -> Vec<Entry> {
         let (place, mut bytes) = (|index| (index - self.base_index() - 1) as usize, 0);
         let fits = |entry: &&Entry| {
@@ -359,13 +369,13 @@ impl RaftLog {
         self.kept.entries[place(indexes.start)..place(indexes.end)].iter().take_while(fits).cloned().collect()
     }
 
-    /// Whether a snapshot is worth it: after `bytes` of entries, and twice what it takes itself.
+    /// Returns true if a snapshot is due: the entries since the last one exceed `bytes` plus twice its size.
     pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
         self.kept.grown_bytes > bytes + 2 * self.kept.snapshot_bytes
     }
 
-    /// Has `image`, whose last entry it has and is of that term, stand for the entries up to there. What cannot be now is tried again
-    /// when it has grown by `bytes` once more.
+    /// Replaces the entries up to the offset of `image` with a snapshot. The log must contain that entry, whose term is
+    /// `term`. A non-fatal failure is retried after the log has grown by `bytes` again.
     pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
         let indexes = self.base_index()..=self.kept.last_index();
         assert!(indexes.contains(&(image.offset as u64)), "snapshot {} is outside the log {indexes:?}", image.offset);
@@ -376,7 +386,7 @@ impl RaftLog {
             Ok(kept) => self.kept.snapshot_bytes = kept.snapshot_bytes,
             Err(error) if self.files.has_failed() => return Err(error),
             Err(error) => {
-                tracing::warn!("the metadata log could not be compacted: {error}");
+                tracing::warn!("failed to compact the metadata log; will retry later: {error}");
                 return Ok(());
             }
         }
@@ -386,13 +396,14 @@ impl RaftLog {
             sum > bytes / PART_KEPT
         };
         if let Some(last_gone) = self.kept.entries[..covered].iter().rposition(is_too_much) {
-            let last = self.kept.entries.drain(..=last_gone).next_back().expect("it was found");
+            let last = self.kept.entries.drain(..=last_gone).next_back().expect("the drained range must include the entry just found");
             self.kept.base = (last.index, last.term);
         }
         Ok(())
     }
 
-    /// Has `image`, whose last entry is of that term, stand for all that it has.
+    /// Replaces all entries with a snapshot of `image`, whose last entry has `term`. Retries until it succeeds or the
+    /// disk fails.
     pub(in crate::quorum) async fn restore(
         &mut self,
         state: &HardState,
@@ -407,13 +418,14 @@ impl RaftLog {
                     return Ok(());
                 }
                 Err(error) if self.files.has_failed() => return Err(error),
-                Err(error) => tracing::warn!("this voter cannot write its log, and tries again: {error}"),
+                Err(error) => tracing::warn!("failed to write a snapshot to the metadata log; retrying: {error}"),
             }
             self.io.sleep(SNAPSHOT_PAUSE).await;
         }
     }
 
-    /// A crash leaves the old files or the new ones. Gives what these say.
+    /// Atomically rewrites the log as a snapshot of `image` followed by the `later` entries. Returns the state that the
+    /// new files describe.
     async fn write_anew(
         &mut self,
         state: &HardState,
@@ -433,35 +445,37 @@ impl RaftLog {
     async fn replace_files(&mut self, notes: Vec<Note>) -> io::Result<Kept> {
         self.files.compact(NOTES, batches_of(&notes)).await.map_err(io::Error::other)?;
         let mut kept = Kept::default();
-        notes.into_iter().for_each(|note| kept.add(note).expect("a start takes what is written"));
+        notes.into_iter().for_each(|note| kept.add(note).expect("records written to the Raft log must be valid for replay"));
         Ok(kept)
     }
 
-    /// What it holds.
+    /// Returns the current persistent state.
     pub(in crate::quorum) fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// Makes the notes durable, in their order. A lack is waited out.
+    /// Appends records durably and in order, retrying on resource exhaustion.
     ///
     /// # Errors
-    /// The disk has failed: only a restart can tell what is on it.
+    /// If the disk has failed. Only a restart can then determine what was written.
     pub(in crate::quorum) async fn keep(&mut self, notes: Vec<Note>) -> io::Result<()> {
         for (count, payload) in batches_of(&notes) {
             let append = async || self.files.append(NOTES, count, payload.clone()).await;
-            despite_lacks(&self.io, "this node, which cannot write its metadata log,", append).await?;
+            despite_lacks(&self.io, "a write to the metadata log", append).await?;
         }
-        notes.into_iter().for_each(|note| self.kept.add(note).expect("a start takes what is written"));
+        notes.into_iter().for_each(|note| self.kept.add(note).expect("records written to the Raft log must be valid for replay"));
         Ok(())
     }
 
-    /// What Raft wants to have kept. The vote comes first, so that no entry is ever of a later term than it.
+    /// Persists Raft's hard state and new entries. The vote is written first, so that no stored entry has a later term
+    /// than the stored vote.
     pub(in crate::quorum) async fn keep_of_raft(&mut self, state: &HardState, entries: &[Entry]) -> io::Result<()> {
         self.assert_valid_transition(state);
         let unchanged = entries.first().map_or(self.kept.last_index(), |first| first.index - 1);
         let mut notes = vec![Note::Vote(state.term, state.vote, state.commit.min(unchanged))];
         notes.extend(entries.iter().cloned().map(Note::Entry));
-        // Who has a change of voters knows after a start too that the one before it is committed.
+        // Persist the commit index too: a node that has a voter change must know, even after a restart, that the
+        // previous change is committed.
         notes.extend((state.commit > unchanged).then_some(Note::Vote(state.term, state.vote, state.commit)));
         self.keep(notes).await
     }
@@ -484,7 +498,7 @@ impl RaftLog {
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let founding = self.kept.founding.as_ref().expect("F4: Raft starts from a founding");
+        let founding = self.kept.founding.as_ref().expect("bootstrap F4: Raft must not start without a bootstrap record");
         let voters = founding.voters.values().copied().map(quorum_id).collect();
         Ok(RaftState::new(self.kept.hard_state.clone(), ConfState { voters, ..ConfState::default() }))
     }
@@ -518,7 +532,8 @@ impl Storage for RaftLog {
         Ok(self.kept.last_index())
     }
 
-    /// It only says how far a voter's image has to be: the records go beside Raft.
+    /// Returns only the snapshot's index and term, which a voter's image must reach. The contents are transferred
+    /// outside of Raft.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::default();
         (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.kept.base;

@@ -1,8 +1,9 @@
-//! What a request waits for before it is decided, so that the requests of others are decided meanwhile.
+//! Defers coordinator requests that cannot be processed yet, so that they do not block other requests.
 //!
-//! One that needs a record waits for room in the journal, and those that need one too stay behind it. The first heartbeat
-//! with a regular expression waits until that is looked up. A few tasks do so for all groups of the core, and let others run
-//! between two topics, for an expression may take milliseconds for a single name. (Kafka has one thread for it.)
+//! A request that needs to write a record waits for journal space, and later requests that also need to write queue
+//! behind it. The first heartbeat with a given subscription regex waits until the regex has been resolved to topics. A
+//! few tasks resolve regexes for all groups of the core (Kafka uses one thread). They yield between topics, because
+//! matching a single name can take milliseconds.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,7 +16,7 @@ use crate::io::local::Bell;
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
 
-/// Requests that wait for the same, in order.
+/// FIFO queue of requests that wait for the same condition.
 #[derive(Default)]
 pub(super) struct Aside {
     queue: RefCell<VecDeque<Asked>>,
@@ -33,17 +34,17 @@ impl Aside {
     }
 }
 
-/// Expressions that are to be looked up.
+/// Subscription regexes waiting to be resolved to topics.
 #[derive(Default)]
 pub(super) struct LookUps {
-    /// Heartbeats that wait for it.
+    /// Heartbeats that are blocked until their regex is resolved.
     first: RefCell<VecDeque<Asked>>,
-    /// Of groups that go on meanwhile with what they know.
+    /// Background refreshes for groups that meanwhile keep using the previous result.
     beside: RefCell<VecDeque<(PartitionId, LookUp)>>,
     bell: Bell,
 }
 
-/// What the next look-up is for.
+/// A regex to resolve, either for a blocked heartbeat or as a background refresh.
 enum Next {
     First(Asked),
     Beside(PartitionId, LookUp),
@@ -66,7 +67,7 @@ impl LookUps {
 }
 
 impl Coordinators {
-    /// What is to be looked up for the request, and whether it waits for that.
+    /// Returns the regex lookup that the request needs, if any, and whether the request must wait for it.
     fn look_up(&self, asked: &Asked, now_ms: u64) -> Option<(LookUp, Wait)> {
         match &mut self.seats.borrow_mut().get_mut(&asked.id)?.state {
             State::Active(machine) => machine.look_up(now_ms, &asked.request),
@@ -74,8 +75,9 @@ impl Coordinators {
         }
     }
 
-    /// Gives the request back if it can be decided now, or will never be, and whether there is room for a record; otherwise it
-    /// waits, and comes again.
+    /// Decides whether to process a request now. Returns the request, and whether the journal has space for a record,
+    /// if it is ready or further waiting is pointless. Otherwise parks the request to be requeued later and returns
+    /// `None`.
     pub(super) fn admit(&self, mut asked: Asked) -> Option<(Asked, bool)> {
         let now = self.context.io.now();
         match self.look_up(&asked, now.ms()) {
@@ -86,7 +88,7 @@ impl Coordinators {
             Some((look_up, Wait::Beside)) => self.look_ups.add(Next::Beside(asked.id, look_up)),
             None => {}
         }
-        // Room first, so that the decision and its records enter the log at one go.
+        // Wait for space before the step, so that its records can be appended without yielding.
         let has_room = self.has_coordinator_room();
         if (has_room && self.without_room.is_empty()) || asked.request.is_urgent() {
             return Some((asked, has_room));
@@ -103,15 +105,15 @@ impl Coordinators {
         None
     }
 
-    /// Waits for room with those who need some, for ever. If there is none in time, the next ones do not wait until there
-    /// is.
+    /// Task that waits for journal space and then requeues the parked requests. After a timeout, new requests do not
+    /// wait until space has become available again. Never returns.
     pub(in crate::shard) async fn wait_for_coordinator_room(self: Rc<Self>) {
         loop {
             let first = || self.without_room.queue.borrow().front().map(|asked| asked.waits_until);
-            let until = self.without_room.bell.until(first).await.expect("who waits has an end");
+            let until = self.without_room.bell.until(first).await.expect("a request waiting for journal space must have a deadline");
             let has_room = self.house.wait_for_room(COORDINATOR_BATCH_BYTES, until).await;
             self.is_starved.set(!has_room);
-            // What came after them is behind them.
+            // Requeue at the front to preserve arrival order.
             let mut inputs = self.inputs.borrow_mut();
             for asked in self.without_room.queue.take().into_iter().rev() {
                 inputs.push_front(Input::Request(asked));
@@ -120,12 +122,12 @@ impl Coordinators {
         }
     }
 
-    /// Looks expressions up, for ever.
+    /// Task that resolves queued subscription regexes. Never returns.
     pub(in crate::shard) async fn look_up_expressions(self: Rc<Self>) {
         loop {
             match self.look_ups.next().await {
                 Next::First(mut asked) => {
-                    // One that waited before it may have wanted the same.
+                    // An earlier request may already have resolved the same regex.
                     match self.look_up(&asked, self.context.io.now().ms()) {
                         Some((look_up, Wait::First)) => {
                             asked.request.take_looked_up(self.go_through(look_up).await);

@@ -1,7 +1,7 @@
-//! Loads of coordinators: a partition's log becomes a machine again.
+//! Loads a coordinator by replaying its partition's log into a new state machine.
 //!
-//! Invariant: whoever has begun the last load of a seat is the one who fills it. What the records mean it does not
-//! know.
+//! Invariant: only the most recently started load of a slot may install its state machine. This module does not
+//! interpret the records.
 
 use std::io;
 use std::rc::Rc;
@@ -19,15 +19,16 @@ use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 use crate::shard::replicas::repairs::REPAIR_PATIENCE;
 
-/// How long a load pauses that waits for the log to become durable.
+/// Poll interval of a load that is waiting for the rest of the log to be committed.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
-/// How long a load pauses that cannot read the log.
+/// Delay before a load retries a failed log read.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
-/// After so many tries it goes on without a segment whose file is gone: the rest of its groups or transactions is worth more.
+/// Failed reads after which a load skips a segment whose file is missing, so that the remaining groups or transactions
+/// become available.
 const LOAD_TRIES: usize = 3;
 
 impl Coordinators {
-    /// Replays the partition's log into a new machine, which then has the seat.
+    /// Spawns a task that replays the partition's log into a new state machine and installs it in the slot.
     pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: Kind, mut seat: Seat) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
@@ -46,11 +47,11 @@ impl Coordinators {
         });
     }
 
-    /// The machine's decisions could not be appended: back to what the log says.
+    /// Discards a state machine whose records could not be appended, and reloads it from the log.
     pub(super) fn reload_coordinator(self: &Rc<Self>, id: PartitionId) {
         let Some(mut seat) = self.seats.borrow_mut().remove(&id) else { return };
         seat.refuse_tickets(ErrorCode::CoordinatorNotAvailable);
-        tracing::warn!(partition = %id, "a coordinator's records could not be appended; it is loaded anew");
+        tracing::warn!(partition = %id, "failed to append coordinator records; reloading the coordinator from its log");
         self.load_coordinator(id, seat.kind, seat);
     }
 
@@ -74,14 +75,15 @@ impl Coordinators {
                 partition = %id,
                 used,
                 limit,
-                "coordinators have loaded more than --memory leaves them, and take nothing new: give this broker as much as the one that wrote it"
+                "loaded coordinator state exceeds its share of --memory, so new groups or transactional ids \
+                 are rejected; give this broker as much memory as the previous coordinator had"
             );
         }
         self.push(Input::TopicsChanged(id, None));
     }
 
-    /// Replays the log from its start to its end, some of it in memory at a time. `None` if somebody else has
-    /// the seat by now.
+    /// Replays the whole log into a new state machine, reading a limited amount at a time. Returns `None` if this load
+    /// was superseded or the coordinator was unloaded.
     async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> Machine) -> Option<Machine> {
         let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), plain: Vec::new(), offset: 0 };
         let (began, mut tries) = (self.context.io.now(), 0);
@@ -93,7 +95,8 @@ impl Coordinators {
             let (log, committed_end) = self.context.partitions.borrow().get(&id).map(known)?;
             let (start, end) = (log.borrow().log_start_offset(), log.borrow().log_end_offset());
             if start > replay.offset {
-                // What was given up meanwhile may have said that something is over. All that is not stands anew behind it.
+                // Start over: the records deleted meanwhile may include tombstones for state already replayed. All live
+                // state was rewritten after the new start offset.
                 (replay.machine, replay.offset) = (empty(), start);
             }
             if replay.offset >= end {
@@ -107,14 +110,15 @@ impl Coordinators {
             let may_be_repaired =
                 || self.context.io.now().since(began) < REPAIR_PATIENCE && self.context.has_other_replicas(id);
             match read.await {
-                // What was given up meanwhile may have lain before what it found.
+                // The log start offset advanced during the read, so the result may have skipped records.
                 _ if log.borrow().log_start_offset() > replay.offset => {}
                 Ok(Found::Batches(chunks)) if !chunks.is_empty() => {
                     tries = 0;
                     chunks.iter().for_each(|chunk| replay.take(chunk));
                 }
                 Ok(Found::Batches(_) | Found::TooLarge) => self.context.io.sleep(LOAD_PAUSE).await,
-                // After a start of all, those that could repair it may not be up yet. What is forgotten now is given up on them too.
+                // After a full cluster restart, the replicas that could repair the range may not be up yet. State
+                // skipped now would later be deleted from them too.
                 Ok(Found::Damaged) if may_be_repaired() => {
                     self.context.io.sleep(LOAD_RETRY).await;
                 }
@@ -125,8 +129,8 @@ impl Coordinators {
                         partition = %id,
                         from = replay.offset,
                         to = end,
-                        "a coordinator's log is damaged, and what it said there is forgotten: groups may lack offsets, and \
-                         transactions may stay open (kafka-transactions find-hanging, abort)"
+                        "skipping a corrupt range of a coordinator log; groups may lose committed offsets \
+                         and transactions may stay open (use kafka-transactions find-hanging and abort)"
                     );
                     replay.pass_loss(end);
                 }
@@ -134,25 +138,25 @@ impl Coordinators {
                     let segments = log.borrow().segments().to_vec();
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);
-                    tracing::error!(partition = %id, from = replay.offset, to = end, "a part of a coordinator's log is lost: {error}");
+                    tracing::error!(partition = %id, from = replay.offset, to = end, "skipping a missing segment of a coordinator log; the state stored in it is lost: {error}");
                     replay.pass_loss(end);
                     tries = 0;
                 }
                 Err(error) => {
                     tries += 1;
-                    tracing::error!(partition = %id, "a coordinator's log cannot be read, which is tried until it can: {error}");
+                    tracing::error!(partition = %id, "failed to read a coordinator log; retrying until it succeeds: {error}");
                     self.context.io.sleep(LOAD_RETRY).await;
                 }
             }
             self.context.io.yield_now().await;
         }
         let millis = self.context.io.now().since(began).as_millis() as u64;
-        tracing::debug!(partition = %id, end = replay.offset, millis, "a coordinator is loaded");
+        tracing::debug!(partition = %id, end = replay.offset, millis, "loaded coordinator");
         Some(replay.machine)
     }
 }
 
-/// A log on its way into a machine.
+/// Progress of replaying a log into a state machine.
 struct Replay {
     id: PartitionId,
     machine: Machine,
@@ -165,7 +169,7 @@ struct Replay {
 impl Replay {
     fn take(&mut self, chunk: &[u8]) {
         for batch in batches(chunk) {
-            let batch = batch.expect("a log gives whole batches");
+            let batch = batch.expect("a log read must return complete batches");
             if batch.last_offset() >= self.offset {
                 self.take_batch(&batch);
                 self.offset = batch.last_offset() + 1;
@@ -173,7 +177,7 @@ impl Replay {
         }
     }
 
-    /// What lies before `end` is lost.
+    /// Skips the unreadable records before `end` and reports the loss to the state machine.
     fn pass_loss(&mut self, end: i64) {
         self.machine.replay_loss();
         self.offset = end;
@@ -215,7 +219,7 @@ impl Replay {
     }
 }
 
-/// A record that no machine of this version wrote is passed over: the rest of the log is still good.
+/// Logs a record that this version cannot decode. The record is skipped, since the rest of the log is still usable.
 fn complain(id: PartitionId, offset: i64, error: &dyn std::fmt::Display) {
-    tracing::warn!(partition = %id, offset, "a coordinator's log holds what is no record of it: {error}");
+    tracing::warn!(partition = %id, offset, "skipping an undecodable record in a coordinator log: {error}");
 }

@@ -14,15 +14,15 @@ use crate::shard::context::ShardContext;
 use crate::shard::message::{EndTransactionMarker, MarkerPart, PartitionId, Reply, Request};
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// How long markers that were refused wait for their second try; doubled each time.
+/// Initial backoff before rejected markers are retried. Doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
-/// The longest such pause.
+/// Maximum backoff between marker retries.
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
-/// A partition by its topic's name.
+/// A topic name and partition index.
 type Named = (String, i32);
 
-/// What this core's transaction coordinators have decided goes to the partitions.
+/// Delivery of markers from this core's transaction coordinators to the partitions.
 pub(crate) struct MarkerSender {
     context: Rc<ShardContext>,
     coordinators: Rc<Coordinators>,
@@ -38,7 +38,7 @@ impl MarkerSender {
         MarkerSender { context: context.clone(), coordinators: coordinators.clone(), router: router.clone() }
     }
 
-    /// Writes the markers of each durable decision, for ever.
+    /// Task that writes the markers for each durable commit or abort decision. Never returns.
     pub(in crate::shard) async fn send_markers(self: &Rc<Self>) {
         loop {
             let (coordinator, markers) = self.coordinators.next_markers().await;
@@ -52,7 +52,8 @@ impl MarkerSender {
         }
     }
 
-    /// Writes markers until each partition has its own durably, or is gone; false if the coordinator is gone.
+    /// Retries until every partition of the transaction has a durable marker or has been deleted. Returns false if this
+    /// shard stops being the coordinator first.
     async fn write_everywhere(self: &Rc<Self>, coordinator: PartitionId, markers: &Markers) -> bool {
         let mut left: Vec<Named> = markers
             .partitions
@@ -61,7 +62,8 @@ impl MarkerSender {
             .collect();
         let (mut pause, epoch) = (FIRST_PAUSE, self.context.leads_in(coordinator));
         loop {
-            // Under a later epoch of this broker they could end a transaction that another coordinator has begun since.
+            // Stop if the coordinator epoch changed: under a later epoch, these markers could end a newer transaction
+            // begun by another coordinator.
             let Some(epoch) = epoch
                 .filter(|_| epoch == self.context.leads_in(coordinator) && self.coordinators.has_seat(coordinator))
             else {
@@ -71,13 +73,13 @@ impl MarkerSender {
             if left.is_empty() {
                 return true;
             }
-            tracing::debug!(id = markers.transactional_id, left = left.len(), "markers are not written yet");
+            tracing::debug!(id = markers.transactional_id, left = left.len(), "some transaction markers were not written; retrying");
             self.context.io.sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
     }
 
-    /// Tries each partition once, and gives those that still lack their marker.
+    /// Sends the marker to each partition once, and returns the partitions that need a retry.
     async fn write_once(self: &Rc<Self>, coordinator_epoch: i32, markers: &Markers, left: Vec<Named>) -> Vec<Named> {
         let Producer { id: producer_id, epoch: producer_epoch } = markers.producer;
         let marker =
@@ -85,7 +87,7 @@ impl MarkerSender {
         let image = self.context.image.borrow().clone();
         let mut by_shard: BTreeMap<(i32, usize), Vec<(Named, MarkerPart)>> = BTreeMap::new();
         for (topic, partition) in left {
-            // What is deleted needs no marker.
+            // A deleted partition needs no marker.
             let Some(found) = image.topic(&topic).filter(|found| (partition as usize) < found.partitions.len()) else {
                 continue;
             };
@@ -104,7 +106,7 @@ impl MarkerSender {
                 lacking.extend(names);
                 continue;
             };
-            assert_eq!(results.len(), names.len(), "a shard answers each part");
+            assert_eq!(results.len(), names.len(), "a WriteMarkers reply must have one result per marker");
             let refused = names.into_iter().zip(results).filter(|(_, error)| must_try_again(*error));
             lacking.extend(refused.map(|(name, _)| name));
         }
@@ -112,12 +114,13 @@ impl MarkerSender {
     }
 }
 
-/// A partition that knows a newer epoch has nothing left to end.
+/// Returns true if a marker write must be retried. A partition that has seen a newer epoch has nothing left of this
+/// transaction to end.
 fn must_try_again(error: ErrorCode) -> bool {
     match error {
         ErrorCode::None => false,
         ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {
-            tracing::warn!(error = error.name(), "a partition refuses a marker: a newer one was there first");
+            tracing::warn!(error = error.name(), "a partition rejected a transaction marker because it has seen a newer epoch; not retrying");
             false
         }
         _ => true,

@@ -9,7 +9,7 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, Found};
 
 impl Fetcher {
-    /// As [`reader::read`], but damage is only told if no other replica makes up for it.
+    /// Like [`reader::read`], but reports corruption only if it cannot be repaired from another replica.
     pub(in crate::shard) async fn read_log(
         &self,
         log: &SharedLog,
@@ -27,7 +27,7 @@ impl Fetcher {
         }
         let id = log.borrow().id;
         Box::pin(self.repairs.have_repaired(id, offset)).await;
-        // The log may have been cut or emptied meanwhile.
+        // The log may have been truncated or emptied during the repair.
         let is_there = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
         if is_there { Box::pin(read()).await } else { found }
     }

@@ -1,4 +1,4 @@
-//! What readers are shown: records, offsets by time, and news.
+//! The shard's read path: fetching records, looking up offsets and waiting for new records.
 
 use std::io;
 use std::rc::Rc;
@@ -13,11 +13,12 @@ use crate::record::batches;
 use crate::shard::message::{Await, EpochEnd, EpochEnded, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
-/// After so many partitions of which not one batch fitted a read is over.
+/// A read stops returning records after this many partitions whose first batch exceeded the remaining byte limit.
 const MISSES: usize = 4;
 
-/// A core looks up one request's offsets for so long, and its client asks for the rest again. To find a time unpacks a batch, which may be
-/// a thousand times its size, and others wait for their turn meanwhile.
+/// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
+/// clients retry. A timestamp lookup decompresses a batch, possibly to a thousand times its size, and delays other
+/// requests.
 const LIST_OFFSETS_TIME: Duration = Duration::from_secs(5);
 
 impl Fetcher {
@@ -47,7 +48,8 @@ impl Fetcher {
             pace.spend(1).await;
             let part = self.read_part(from, read.read_committed, left, read.first_whole && !found_any).await;
             let bytes: usize = part.records.iter().map(bytes::Bytes::len).sum();
-            // What does not fit is read from the disk to learn that: where a few did not, hardly any will.
+            // Finding out that a batch does not fit costs a disk read. After a few misses, further batches are unlikely
+            // to fit.
             misses += usize::from(part.is_left_out && left <= from.max_bytes);
             left = if misses >= MISSES { 0 } else { left.saturating_sub(bytes) };
             found_any |= bytes > 0;
@@ -64,7 +66,8 @@ impl Fetcher {
         at_least_one: bool,
     ) -> ReadPart {
         let part = self.read_replica(from, read_committed, left, at_least_one).await;
-        // What a follower lacks its leader may have. A consumer that takes it for the leader would give up its position.
+        // The leader may have what this follower is missing. Redirect the consumer, which would otherwise reset its
+        // position.
         let is_lacking = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
             || part.diverging_epoch.is_some();
         let follows = || self.context.partitions.borrow().get(&from.id).is_some_and(|it| it.leads_in().is_none());
@@ -104,20 +107,22 @@ impl Fetcher {
             if let Some(error) = self.void(&log, epoch, from.offset) {
                 return ReadPart::refused(error);
             }
-            // What told that some of them were aborted may have gone meanwhile: then they have gone too.
+            // Read again if compaction removed abort information for this range meanwhile: the aborted records were
+            // removed with it.
             if !read_committed || log.borrow().gone_to() == gone_to || from.offset >= log.borrow().gone_to() {
                 return part;
             }
         }
     }
 
-    /// Why a read is void that has begun in `epoch`: as a follower of an unclean leader it may have been cut since.
+    /// Returns an error if a read that began in `epoch` is no longer valid. After an epoch change, an unclean election
+    /// may have truncated the log.
     fn void(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
         let is_over = self.context.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.shows_in() != epoch);
         is_over.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
     }
 
-    /// The records with the aborted transactions that a reader must leave out of them.
+    /// Builds a `read_committed` result from `records`, listing the aborted transactions that the consumer must skip.
     async fn with_aborted(
         &self,
         from: &ReadFrom,
@@ -132,7 +137,7 @@ impl Fetcher {
                 let aborted_transactions = found.iter().map(|found| (found.producer_id, found.first_offset)).collect();
                 ReadPart { records, aborted_transactions, ..frame.clone() }
             }
-            // Without them nobody can say which of the records are committed.
+            // Without the aborted transactions, the consumer cannot tell which records are committed.
             Err(error) => read_failed(from, log, &error),
         }
     }
@@ -175,7 +180,7 @@ impl Fetcher {
             }
             Ok(None) => unknown(ErrorCode::None),
             Err(error) => {
-                tracing::error!(partition = %part.id, "a search by time failed: {error}");
+                tracing::error!(partition = %part.id, "offset lookup by timestamp failed: {error}");
                 unknown(ErrorCode::KafkaStorageError)
             }
         }
@@ -189,26 +194,27 @@ impl Fetcher {
     }
 }
 
-/// Why a read from there is void if the log has changed meanwhile. The files of one that was deleted may be those of the next
-/// topic of its name. Where what was asked for has been given up, records behind it would pass for the next ones.
+/// Returns an error if the log, or the record at `offset`, was deleted during a read. A deleted log's paths may now
+/// belong to a new topic of the same name. If the start offset has passed `offset`, the read may have silently skipped
+/// records.
 fn gone(log: &SharedLog, offset: i64) -> Option<ErrorCode> {
     let log = log.borrow();
     let is_given_up = (log.log_start_offset() > offset).then_some(ErrorCode::OffsetOutOfRange);
     if log.is_deleted() { Some(ErrorCode::UnknownTopicOrPartition) } else { is_given_up }
 }
 
-/// A partition's part of a read that could not be done.
+/// Converts an I/O error during a read into the partition's error result.
 fn read_failed(from: &ReadFrom, log: &SharedLog, error: &io::Error) -> ReadPart {
-    // A segment may go away under a reader: with its topic, or below the log's start.
+    // A segment can be deleted during a read, with its topic or because the log start offset advanced.
     if log.borrow().log_start_offset() > from.offset {
         return ReadPart::refused(ErrorCode::OffsetOutOfRange);
     }
     if log.borrow().is_deleted() {
         return ReadPart::refused(ErrorCode::UnknownTopicOrPartition);
     }
-    tracing::error!(partition = %from.id, "a read failed: {error}");
+    tracing::error!(partition = %from.id, "failed to read from the log: {error}");
     ReadPart::refused(match error.kind() {
-        // Records whose file is gone are as lost as those that a fault has changed.
+        // A missing segment file is reported like corruption: either way the records are lost.
         io::ErrorKind::InvalidData | io::ErrorKind::NotFound => ErrorCode::CorruptMessage,
         _ => ErrorCode::KafkaStorageError,
     })

@@ -1,8 +1,8 @@
-//! Compaction of the shard's logs, one after another, behind everything else.
+//! Schedules log compaction for a shard, one log at a time and at the lowest priority.
 //!
-//! Each `log.cleaner.backoff.ms` the log with the greatest part that is not clean goes first, until none is worth it. One
-//! that cannot be gone through is named in the log and in a figure, and tried again later; it holds up no other. What a pass
-//! does, [`crate::log::maintenance::cleaner`] says.
+//! Every `log.cleaner.backoff.ms`, logs are compacted in descending order of dirty ratio until none is eligible. If
+//! compaction of a log fails, the failure is logged, counted in a metric and retried later; other logs are not
+//! affected. [`crate::log::cleaner`] describes a single compaction pass.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,9 +23,9 @@ use crate::shard::storage::LogStore;
 use crate::shard::storage::disk_errors::DiskHealth;
 use crate::shard::storage::housekeeping::House;
 
-/// How long a log is left alone that cannot be gone through.
+/// Delay before a failed compaction is retried.
 const RETRY: Duration = Duration::from_mins(10);
-/// And one for which there was too little room, or something else.
+/// Delay before retrying a compaction that ran out of disk space, memory or file descriptors.
 const RETRY_AFTER_LACK: Duration = Duration::from_secs(30);
 
 /// Schedules log compaction: one log at a time, highest dirty ratio first.
@@ -34,9 +34,9 @@ pub(crate) struct Compactor {
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
     house: Rc<House>,
-    /// What has come to compacted logs since the start, in bytes.
+    /// Bytes appended to compacted logs since startup.
     dirtied_bytes: Cell<u64>,
-    /// The log that compaction is at.
+    /// The partition being compacted, if any.
     compacting: Cell<Option<PartitionId>>,
 }
 
@@ -67,7 +67,7 @@ impl Compactor {
         self.compacting.get() == Some(id)
     }
 
-    /// Compacts what is worth it, for ever.
+    /// The log cleaner task. Compacts eligible logs until the shard shuts down.
     pub(in crate::shard) async fn keep_clean(self: Rc<Self>) {
         if !self.context.image().broker_values(&self.context.settings).boolean("log.cleaner.enable") {
             return;
@@ -79,7 +79,7 @@ impl Compactor {
         }
     }
 
-    /// Makes one pass over each log that is worth it; whether there was any. All logs are looked through once for the round.
+    /// Scans all logs once and runs one compaction pass on each eligible log. Returns true if any pass was attempted.
     async fn compact_round(self: &Rc<Self>, uncleanable: &mut BTreeMap<PartitionId, Instant>) -> bool {
         if self.context.is_over() {
             return false;
@@ -88,14 +88,14 @@ impl Compactor {
         self.house.drain_late().await;
         let mut has_passed = false;
         for id in self.dirtiest_first(uncleanable).await {
-            // The passes before it may have taken long.
+            // Plan again, because the earlier passes may have taken a long time.
             let Some((log, plan)) = self.plan_pass(id).filter(|_| !self.context.is_over()) else { continue };
             has_passed = true;
             if let Err(error) = self.compact(&log, plan).await {
                 if log.borrow().calls_pass_off() || self.context.is_over() {
                     continue;
                 }
-                tracing::error!(partition = %id, "it cannot be compacted ({error}); it is tried again later");
+                tracing::error!(partition = %id, "log compaction failed ({error}); it will be retried later");
                 let retry = if DiskFault::lack(&error).is_some() { RETRY_AFTER_LACK } else { RETRY };
                 uncleanable.insert(id, self.context.io.now() + retry);
             }
@@ -103,7 +103,7 @@ impl Compactor {
         has_passed
     }
 
-    /// The logs that are worth a pass, by the part of them that is not clean.
+    /// Returns the partitions eligible for compaction, highest dirty ratio first.
     async fn dirtiest_first(&self, uncleanable: &BTreeMap<PartitionId, Instant>) -> Vec<PartitionId> {
         let all = logs(&self.context.partitions.borrow());
         let (pace, mut dirty, mut kept) = (Pace::new(&self.context.io), Vec::new(), 0);
@@ -120,9 +120,9 @@ impl Compactor {
         dirty.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// What a pass over a partition's log would do now; `None` if it is not worth one.
+    /// Plans a compaction pass for a partition. Returns `None` if its log is not currently eligible.
     fn plan_pass(&self, id: PartitionId) -> Option<(SharedLog, Plan)> {
-        // A clock that is wrong would take tombstones away.
+        // Use only trusted time: a wrong clock could remove tombstones too early.
         let now_ms = self.context.steady_clock.last_ms(&self.context.io)?;
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
         let plan = log.borrow().to_compact(now_ms)?;
@@ -150,14 +150,14 @@ impl Compactor {
             opened: &self.store.opened,
             accounts: &self.context.accounts,
             most_key_bytes: most_key_bytes.min(most_bytes / 5 * 3),
-            // It is in memory as it was and as it will be.
+            // A batch is held in memory twice: the original and the compacted copy.
             most_batch_bytes: (most_bytes / 5).clamp(LEAST_CLEANED_BATCH_BYTES, MOST_CLEANED_BATCH_BYTES),
             traffic: &traffic,
             now_ms: self
                 .context
                 .steady_clock
                 .last_ms(&self.context.io)
-                .ok_or_else(|| io::Error::other("the clock has jumped"))?,
+                .ok_or_else(|| io::Error::other("the system clock has jumped"))?,
         };
         self.compacting.set(Some(log.borrow().id));
         let result = self.make_pass(&means, log, plan).await;
@@ -165,17 +165,17 @@ impl Compactor {
         self.note_compaction(log);
         self.house.schedule_pruning([log.clone()]);
         self.house.wake();
-        // A flush that has failed voids what was written before it.
+        // A failed flush is fatal, because earlier writes may have been lost.
         if let Err(error) = &result
             && DiskFault::of(error) == DiskFault::Flush
         {
-            self.context.failure.set(format!("a flush of a compacted segment failed: {error}"));
+            self.context.failure.set(format!("failed to flush a compacted segment: {error}"));
         }
         result
     }
 
     async fn make_pass(&self, means: &Means<'_>, log: &SharedLog, plan: Plan) -> io::Result<()> {
-        // It only reads: retention goes on meanwhile.
+        // This phase only reads the log, so retention may run concurrently.
         let mut pass = Pass::begin(means, log, plan).await?;
         loop {
             let guard = self.begin_compaction(log).await;
@@ -190,7 +190,7 @@ impl Compactor {
             stats.compacted_left_bytes.add(done.written_bytes - before.written_bytes);
             if !goes_on {
                 let Done { read_bytes, written_bytes } = done;
-                tracing::debug!(partition = %log.borrow().id, read_bytes, written_bytes, "a log was compacted");
+                tracing::debug!(partition = %log.borrow().id, read_bytes, written_bytes, "compacted log");
                 return Ok(());
             }
             drop(guard);
@@ -198,10 +198,12 @@ impl Compactor {
         }
     }
 
-    /// Has the files of what was replaced removed, for a turn at least, so that a pass takes little more room than a segment's.
+    /// Pauses compaction to delete the files of replaced segments for at least one time slice, so that a pass needs
+    /// little more than one segment of extra disk space.
     async fn give_up_replaced(&self, log: &SharedLog) {
         self.note_compaction(log);
-        // What retention has taken meanwhile goes now too: housekeeping may not come to it before the next group begins.
+        // Also delete segments that retention has expired meanwhile: housekeeping may not get to them before the next
+        // group of segments is rewritten.
         let old = self.house.forget_old_segments();
         self.house.schedule_pruning(old);
         self.house.schedule_pruning([log.clone()]);
@@ -217,11 +219,11 @@ impl Compactor {
         guard
     }
 
-    /// While a log is being compacted, and after it, checkpoints look at it: its segments change.
+    /// Sets whether the log is being compacted, and marks it dirty so that checkpoints record its changed segments.
     fn note_compaction(&self, log: &SharedLog) {
         let mut state = log.borrow_mut();
         self.store.watched.touch(log, &mut state);
-        // A move may wait for its end.
+        // A log directory move may be waiting for the compaction to finish.
         self.store.drained.ring();
     }
 }

@@ -1,7 +1,7 @@
-//! Records that a client gives up, and how large logs are.
+//! Handles DeleteRecords and reports log sizes.
 //!
-//! Invariant: a log's new start is in the journal, durably, before anyone is shown it; it never goes back. The
-//! bytes themselves go with their segments, which is not decided here.
+//! Invariant: a new log start offset is durable in the journal before any client sees it, and it never decreases. The
+//! data itself is deleted later, in whole segments, by housekeeping.
 
 use std::rc::Rc;
 
@@ -26,7 +26,8 @@ impl RecordDeleter {
         RecordDeleter { context: context.clone(), store: store.clone(), house: house.clone() }
     }
 
-    /// Moves the starts of logs forward; all of them wait for stable storage together.
+    /// Advances the log start offsets of the requested partitions. All are written to the journal first, so they wait
+    /// for stable storage together.
     pub(in crate::shard) async fn delete_records(&self, wanted: DeleteRecords) -> Vec<DeletedRecords> {
         let mut begun = Vec::with_capacity(wanted.parts.len());
         let pace = Pace::new(&self.context.io);
@@ -46,11 +47,11 @@ impl RecordDeleter {
         results
     }
 
-    /// Moves the start of an internal topic's log forward, whatever the topic's policy: its coordinator knows what
-    /// of it counts.
+    /// Advances the log start offset of an internal topic's partition, regardless of its cleanup policy. Called by the
+    /// coordinator, which knows which records are obsolete.
     ///
     /// # Errors
-    /// What a client who deletes records would be told.
+    /// The same error codes as for a DeleteRecords request.
     pub(in crate::shard) async fn give_up_records(
         &self,
         id: PartitionId,
@@ -65,7 +66,7 @@ impl RecordDeleter {
         }
     }
 
-    /// Puts a log's new start into the journal; gives the log and the start to wait for.
+    /// Writes a new log start offset to the journal. Returns the log and the start offset to wait for.
     async fn begin_to_delete(
         &self,
         id: PartitionId,
@@ -94,7 +95,7 @@ impl RecordDeleter {
         Ok((log, start))
     }
 
-    /// Waits until the log begins at `offset` or later, on all replicas in sync.
+    /// Waits until the log start offset is at least `offset` on all in-sync replicas.
     async fn deleted(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
         let started = self.store.started.until(|| {
             let (id, partitions) = (log.borrow().id, self.context.partitions.borrow());

@@ -1,7 +1,8 @@
-//! Partitions on their way to another data directory (AlterReplicaLogDirs).
+//! Moves partitions between data directories (AlterReplicaLogDirs).
 //!
-//! One after another, behind everything else, while they are written and read. That a partition is to move says a directory in
-//! which its copy grows: a start that finds one begins the move again. How a log moves, [`crate::log::maintenance::relocation`] says.
+//! Partitions move one at a time, in the background, and stay readable and writable. The only durable record of a
+//! pending move is the directory that receives the copy: if startup finds one, the move begins again.
+//! [`crate::log::relocation`] describes how a single log is moved.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -29,26 +30,29 @@ use crate::shard::storage::housekeeping::House;
 use crate::shard::storage::max_disk::MaxDisk;
 use crate::shard::storage::removal::remove_partition_dir;
 
-/// How long a move is left alone that something has kept from its end.
+/// Delay before a failed log directory move is retried.
 const RETRY: Duration = Duration::from_secs(30);
-/// A move that is throttled looks so often whether its rate has been raised.
+/// How often a throttled move rereads its rate limit, which may have been raised.
 const RATE_IS_READ_EVERY: Duration = Duration::from_millis(250);
-/// How often it is looked whether somebody still reads in a directory that its log has left.
+/// Poll interval while waiting for readers to finish with a moved log's old directory, or for obsolete files to be
+/// deleted.
 const READERS_ARE_ASKED_EVERY: Duration = Duration::from_millis(50);
-/// So often it is looked whether a checkpoint has let files go that only the last one names, before they are copied.
+/// Maximum number of polls that a move waits for a checkpoint to release obsolete files. After that they are copied
+/// too.
 const OUTDATED_WAITS: usize = 100;
-/// So often a move goes on for which much has come to lack meanwhile; then the log is held still for as long as it takes.
+/// How many times the final phase of a move may be postponed because the log grew too much. After that the log is
+/// paused for as long as the remaining copy takes.
 const MOST_PUT_OFF: usize = 5;
 
-/// A partition that is to move.
+/// A requested move of a partition to another data directory.
 struct Wish {
-    /// Tells it from an earlier one.
+    /// Distinguishes this request from earlier ones for the same partition.
     number: u64,
-    /// The number of the data directory.
+    /// Index of the destination data directory.
     to: usize,
     copied_bytes: u64,
     copied_end: i64,
-    /// Not before.
+    /// Earliest time of the next attempt.
     due: Instant,
 }
 
@@ -60,9 +64,9 @@ pub(crate) struct Moves {
     wishes: RefCell<BTreeMap<PartitionId, Wish>>,
     bell: Bell,
     last_number: Cell<u64>,
-    /// Whose copy grows now, and in which data directory: nobody else touches it.
+    /// The partition being copied and its destination directory. Only the move task may touch that copy.
     copying: Cell<Option<(PartitionId, usize)>>,
-    /// Which log is held still.
+    /// The partition whose log is paused for the final phase of its move.
     finishing: Cell<Option<PartitionId>>,
     max_disk: Option<MaxDisk>,
 }
@@ -96,8 +100,8 @@ impl Moves {
         self.wishes.borrow().get(&id).is_some_and(|wish| wish.number == number)
     }
 
-    /// Has partitions moved to data directories of these numbers; when it is known that they are to, gives NONE or why not for
-    /// each. One that is there stays, and is not on its way to another any more.
+    /// Schedules each partition to move to the data directory with the given index. Returns one error code per
+    /// partition once the requests are durable. Naming a partition's current directory cancels its pending move.
     pub(in crate::shard) async fn move_logs(&self, wanted: Vec<(PartitionId, usize)>) -> Vec<ErrorCode> {
         let mut results = Vec::with_capacity(wanted.len());
         for (id, to) in wanted {
@@ -108,10 +112,10 @@ impl Moves {
 
     async fn move_log(&self, id: PartitionId, to: usize) -> Result<(), ErrorCode> {
         let failed = |error: io::Error| {
-            tracing::error!(partition = %id, "it cannot be moved: {error}");
+            tracing::error!(partition = %id, "cannot move the partition to another data directory: {error}");
             ErrorCode::KafkaStorageError
         };
-        // One that is about to arrive does.
+        // A move in its final phase is allowed to complete first.
         self.store.drained.until(|| (self.finishing.get() != Some(id)).then_some(())).await;
         let home = self.context.partitions.borrow().get(&id).map(|partition| partition.home().number());
         let home = home.ok_or(ErrorCode::ReplicaNotAvailable)?;
@@ -124,7 +128,7 @@ impl Moves {
         }
         if let Some(before) = known {
             self.wishes.borrow_mut().remove(&id);
-            // A start would go on with the move for as long as its copy is there.
+            // Delete the copy too: as long as it exists, a restart would resume the cancelled move.
             self.bell.ring();
             let copy = self.store.data_dirs.path(before).join(copy_name(id));
             if self.copying.get() != Some((id, before)) {
@@ -144,18 +148,19 @@ impl Moves {
         Ok(())
     }
 
-    /// Goes on with the moves that a start has found, and begins to empty the data directories that are to be emptied.
+    /// Resumes the moves found at startup, and schedules moves for all partitions in data directories that are being
+    /// evacuated.
     pub(crate) async fn go_on_moving(&self, begun: Vec<(PartitionId, usize)>) {
         for (id, to) in begun {
             let home = self.context.partitions.borrow().get(&id).map(|partition| partition.home().number());
-            // A crash may have come before an earlier copy was removed.
+            // There may be two copies, if the broker crashed before removing that of a cancelled move.
             let is_on_its_way = self.wishes.borrow().contains_key(&id);
             if self.store.data_dirs.lasts(to) && !is_on_its_way && home != Some(to) {
                 self.expect_move(id, to);
             } else if let Err(error) =
                 remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(copy_name(id))).await
             {
-                tracing::warn!(partition = %id, "a copy that is not needed any more could not be removed: {error}");
+                tracing::warn!(partition = %id, "failed to delete the partial copy left by a cancelled log directory move: {error}");
             }
         }
         let mut are_left: Vec<(u64, PartitionId)> = {
@@ -168,7 +173,7 @@ impl Moves {
                 .collect()
         };
         are_left.sort_unstable_by_key(|(bytes, id)| (Reverse(*bytes), *id));
-        // Each counts where it will be until all have their places.
+        // Keep the assignments alive until all are made, so that each counts towards its destination's load.
         let homes: Vec<_> =
             are_left.into_iter().map(|(bytes, id)| (id, self.store.data_dirs.roomiest_for(bytes))).collect();
         for (id, home) in &homes {
@@ -179,7 +184,7 @@ impl Moves {
         }
     }
 
-    /// A partition is to be in that data directory.
+    /// Schedules a move of partition `id` to the data directory with index `to`.
     fn expect_move(&self, id: PartitionId, to: usize) {
         assert!(self.store.data_dirs.lasts(to), "{id}: a move must not target a directory that is being emptied");
         let number = self.last_number.get() + 1;
@@ -190,7 +195,7 @@ impl Moves {
         self.bell.ring();
     }
 
-    /// Moves what is to move, for ever.
+    /// Task that performs pending moves one at a time until the shard shuts down.
     pub(in crate::shard) async fn keep_moving(self: Rc<Self>) {
         loop {
             let seen = self.bell.rings();
@@ -216,12 +221,12 @@ impl Moves {
                 && let Err(error) =
                     remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(copy_name(id))).await
             {
-                tracing::warn!(partition = %id, "what there is of its copy could not be removed: {error}");
+                tracing::warn!(partition = %id, "failed to delete the partial copy left by an abandoned log directory move: {error}");
             }
         }
     }
 
-    /// A move has ended, or come to nothing for now; whether it is given up.
+    /// Records the outcome of a move attempt, scheduling a retry if it failed. Returns true if the move is abandoned.
     fn settle_move(&self, id: PartitionId, number: u64, error: Option<io::Error>) -> bool {
         if !self.is_wanted(id, number) {
             return false;
@@ -231,13 +236,15 @@ impl Moves {
             wishes.remove(&id);
             return false;
         };
-        // It would need room that others have, or that old records would have to make.
+        // Do not retry when out of space: the move would take space from other partitions or force old records to be
+        // deleted.
         let is_given_up = DiskFault::lack(&error) == Some(Lack::Space);
         if is_given_up {
             let to = wishes.remove(&id).map(|wish| self.store.data_dirs.path(wish.to).display());
-            tracing::error!(partition = %id, "it stays where it is, for {} has too little room: {error}", to.expect("it is wanted"));
+            tracing::error!(partition = %id, "log directory move abandoned because {} has too little free space; the partition stays where it \
+                 is: {error}", to.expect("the move was just checked to be pending"));
         } else if let Some(wish) = wishes.get_mut(&id) {
-            tracing::error!(partition = %id, "it could not be moved yet, which is tried again: {error}");
+            tracing::error!(partition = %id, "log directory move failed and will be retried: {error}");
             wish.due = self.context.io.now() + RETRY;
         }
         is_given_up
@@ -250,7 +257,7 @@ impl Moves {
             places: &self.store.places,
             opened: &self.store.opened,
         };
-        // What an earlier try has left takes room until it begins.
+        // Begin before checking for space, because this deletes the files left by an earlier attempt.
         let mut relocation = Relocation::begin(means, log.clone(), self.store.data_dirs.path(to)).await?;
         let size = log.borrow().size_bytes();
         self.store.data_dirs.check_room(&self.context.io, to, size, self.max_disk).await?;
@@ -272,7 +279,7 @@ impl Moves {
             self.store.drained.ring();
             match moved? {
                 Moved::From(old) => {
-                    tracing::info!(partition = %id, to = %log.borrow().dir().display(), "a partition has moved");
+                    tracing::info!(partition = %id, to = %log.borrow().dir().display(), "moved partition to another data directory");
                     self.remove_left(id, old).await;
                     break;
                 }
@@ -283,7 +290,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Copies until little is lacking, the move is not wanted any more, or the shard ends.
+    /// Copies the log until little remains, the move is cancelled, or the shard shuts down.
     async fn copy_most(
         &self,
         relocation: &mut Relocation<'_>,
@@ -309,7 +316,7 @@ impl Moves {
             if let Some(wish) = self.wishes.borrow_mut().get_mut(&id) {
                 (wish.copied_bytes, wish.copied_end) = relocation.copied();
             }
-            // Producers and other cores' moves fill that disk too.
+            // Check again, because producers and other cores' moves also fill the destination disk.
             let lacking = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
             self.store.data_dirs.check_room(&self.context.io, to, lacking, self.max_disk).await?;
             limiter.record(copied);
@@ -318,7 +325,7 @@ impl Moves {
         Ok(())
     }
 
-    /// Keeps to `replica.alter.log.dirs.io.max.bytes.per.second`.
+    /// Sleeps as needed to stay within this shard's share of `replica.alter.log.dirs.io.max.bytes.per.second`.
     async fn keep_to_move_rate(&self, limiter: &RateLimiter) {
         let (seen, latest) = (self.bell.rings(), self.context.io.now() + RETRY);
         self.context.io.yield_now().await;
@@ -336,7 +343,7 @@ impl Moves {
         }
     }
 
-    /// Removes a directory that its log has left, when nobody reads in it any more.
+    /// Deletes a moved log's old directory once no reader uses it.
     async fn remove_left(&self, id: PartitionId, dir: Rc<Path>) {
         while Rc::strong_count(&dir) > 1 {
             if self.context.is_over() {
@@ -344,23 +351,24 @@ impl Moves {
             }
             self.context.io.sleep(READERS_ARE_ASKED_EVERY).await;
         }
-        let data_dir = dir.parent().expect("a partition's directory is in a data directory");
+        let data_dir = dir.parent().expect("a partition directory must have a parent data directory");
         let removed = async {
-            // A log without segments has not looked yet whether its name is free.
+            // A log without segments has never claimed its directory, so the path may belong to another partition.
             let is_of_another = Contents::of(&self.context.io, &dir).await?.label.is_of_another(id);
             if is_of_another { Ok(()) } else { remove_partition_dir(&self.context.io, data_dir, &dir).await }
         };
         match removed.await {
-            // It had no segment, and so no directory.
+            // A log without segments has no directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!("{} could not be removed ({error}): the next start tries it again", dir.display());
+                tracing::warn!("failed to delete {} ({error}); will retry at the next startup", dir.display());
             }
             Ok(()) => {}
         }
     }
 
-    /// Where partitions are, how large they are, and where they are on their way to.
+    /// Returns a partition's size, data directory and move progress, or `None` if this broker is not one of its
+    /// replicas.
     fn log_size(&self, id: PartitionId) -> Option<LogSize> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id).filter(|partition| partition.is_held())?;
@@ -374,7 +382,7 @@ impl Moves {
         Some(LogSize { id, bytes: log.size_bytes(), offset_lag, data_dir: partition.home().number(), copy })
     }
 
-    /// Each of the shard's partitions with its bytes, in segments and in the journal alone.
+    /// Returns the size of each of the shard's partitions, including records that are still only in the journal.
     pub(in crate::shard) async fn log_sizes(&self) -> Vec<LogSize> {
         let ids: Vec<_> = self.context.partitions.borrow().keys().copied().collect();
         Pace::new(&self.context.io).map(ids, |id| self.log_size(id)).await.into_iter().flatten().collect()

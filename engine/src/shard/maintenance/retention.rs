@@ -1,12 +1,12 @@
-//! Retention: what topics' rules no longer keep goes, while clients go on.
+//! Enforces time and size retention in the background.
 //!
-//! All logs are looked through every `log.retention.check.interval.ms`; one that has just been drained is at once, so that
-//! `retention.bytes` holds at any speed. What a log is to keep, [`crate::log::maintenance::retention`] says. Here it is put into the
-//! journal that the log begins later; housekeeping does the rest.
+//! All logs are checked every `log.retention.check.interval.ms`. A log is also checked after each drain, so that
+//! `retention.bytes` holds at any write rate. [`crate::log::retention`] computes the new log start offset, this module
+//! writes it to the journal, and housekeeping deletes the files.
 //!
-//! A clock that is wrong must not delete what is young: nothing is too old before the wall clock has gone on evenly for as
-//! long as from one look to the next. If a start finds it behind when it was right last, or far ahead, it may have been set wrong
-//! meanwhile: then it has to go on for an hour, in which somebody can set it right.
+//! A wrong clock must not delete recent records. Nothing expires by age until the wall clock has run without a jump for
+//! one check interval (at most five minutes). If startup finds the clock behind the last trusted time, or far ahead of
+//! it, that period is one hour, which gives an operator time to correct the clock.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::housekeeping::House;
 
-/// It need not go on evenly for longer than this, however seldom retention looks: compaction waits for it too.
+/// Upper limit on how long the clock must run without a jump to be trusted. Applies when the retention check interval
+/// is long, because compaction also waits for the clock.
 const LONGEST_STEADY: Duration = Duration::from_mins(5);
 
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.
@@ -30,7 +31,7 @@ impl RetentionEnforcer {
         RetentionEnforcer { context: context.clone(), house: house.clone() }
     }
 
-    /// Looks through all logs, for ever.
+    /// The retention task. Checks all logs periodically until the shard shuts down.
     pub(in crate::shard) async fn keep_retention(self: Rc<Self>) {
         let interval_ms =
             self.context.image().broker_values(&self.context.settings).number("log.retention.check.interval.ms");
@@ -50,9 +51,10 @@ impl RetentionEnforcer {
                 pace.spend(1).await;
                 if let Err(error) = retention::learn_ages(&self.context.io, &log).await {
                     let id = log.borrow().id;
-                    tracing::warn!(partition = %id, "nobody can tell how old a segment is: {error}");
+                    tracing::warn!(partition = %id, "failed to determine a segment's age for retention: {error}");
                 }
-                // No checkpoint may come before the log is noted as changed.
+                // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
+                // change.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_ages(since_s, by_s));
                 self.house.give_up_old(&log, now_ms);
             }

@@ -1,7 +1,7 @@
-//! All that is at rest is read once in `log.scrub.interval.ms`, evenly, behind everything else.
+//! The scrub: verifies all stored records once per `log.scrub.interval.ms`, at an even rate and the lowest priority.
 //!
-//! A range that is damaged, and that no other replica makes up for, is told in the log and in a figure; whoever reads there is answered CORRUPT_MESSAGE, and all others
-//! as always. What a look is, [`crate::log::maintenance::scrub`] says.
+//! A corrupt range that no other replica can repair is logged and counted in a metric. Reads of that range fail with
+//! `CORRUPT_MESSAGE`; other reads are unaffected. [`crate::log::scrub`] performs the verification.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,10 +18,10 @@ use crate::shard::context::ShardContext;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
 
-/// What the last look at each log has found.
+/// The corrupt offset ranges found by the latest scrub of each partition.
 type Damage = BTreeMap<PartitionId, Vec<Range<i64>>>;
 
-/// How long a lack, or a broker that is not to look at all, is left alone.
+/// Pause after a read error, and interval between config checks while scrubbing is disabled.
 const PAUSE: Duration = Duration::from_mins(1);
 
 /// Verifies the checksums of stored segments in the background and requests the repair of corrupt ranges.
@@ -36,7 +36,7 @@ impl Scrubber {
         Scrubber { context: context.clone(), store: store.clone(), repairs: repairs.clone() }
     }
 
-    /// Reads through all logs, again and again.
+    /// The scrub task. Verifies all logs repeatedly until the shard shuts down.
     pub(in crate::shard) async fn keep_scrubbing(self: Rc<Self>) {
         let mut damage = Damage::new();
         loop {
@@ -53,16 +53,16 @@ impl Scrubber {
             }
             self.context.io.stats().housekeeping.scrubbed_s.set(i64::from(seconds(self.context.io.wall_clock_ms())));
             let (took, ranges) = (self.context.io.now().since(began), damage.values().map(Vec::len).sum::<usize>());
-            tracing::info!(bytes, ?took, damaged_ranges = ranges, "all that this core has at rest was read");
+            tracing::info!(bytes, ?took, damaged_ranges = ranges, "finished scrubbing this core's logs");
             self.context.io.sleep(Duration::from_secs(1)).await;
             self.context.wait_out_config(began, "log.scrub.interval.ms").await;
         }
     }
 
-    /// Reads each log once within half of that time; gives how much that was.
+    /// Scrubs each log once, at a rate that finishes within half of `interval`. Returns the bytes read.
     async fn scrub_all(&self, interval: Duration, damage: &mut Damage) -> u64 {
         let pace = Pace::new(&self.context.io);
-        // Not their logs: it takes days, and topics are deleted meanwhile.
+        // Hold ids rather than logs: a scrub takes days, and topics may be deleted meanwhile.
         let mut all: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
         let log_of = |id: &PartitionId| self.context.partitions.borrow().get(id).map(|partition| partition.log.clone());
         let mut size = 0;
@@ -71,7 +71,7 @@ impl Scrubber {
             size += log_of(id).map_or(0, |log| log.borrow().size_bytes());
         }
         damage.retain(|id, _| self.context.partitions.borrow().contains_key(id));
-        // A broker that is started every day does not begin with the same ones each time.
+        // Start at a random partition, so that a frequently restarted broker still covers all of them.
         let first = self.context.io.random_u64() as usize % all.len().max(1);
         all.rotate_left(first);
         let rate = SCRUB_BYTES_PER_SECOND.max(2 * size / interval.as_secs().max(1));
@@ -94,7 +94,7 @@ impl Scrubber {
         limiter.total_bytes()
     }
 
-    /// Reads a log; gives what of it is damaged.
+    /// Scrubs one log and returns the corrupt offset ranges that could not be repaired.
     async fn scrub_log(&self, log: &SharedLog, limiter: &mut RateLimiter, bytes_per_second: u64) -> Vec<Range<i64>> {
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
         while !self.context.is_over() && !log.borrow().is_deleted() {
@@ -103,7 +103,8 @@ impl Scrubber {
                     self.context.io.stats().housekeeping.scrubbed_bytes.add(bytes);
                     limiter.record(bytes);
                     self.context.io.sleep_until(limiter.ready_at(bytes_per_second as f64)).await;
-                    // It is looked at again as long as repairs change something: a range may be many runs.
+                    // Check again for as long as repairs make progress: one corrupt region may span many checksum
+                    // ranges.
                     if self.context.is_clustered && !damaged.is_empty() && damaged != tried {
                         let id = log.borrow().id;
                         for range in &damaged {
@@ -113,7 +114,8 @@ impl Scrubber {
                         continue;
                     }
                     for range in &damaged {
-                        tracing::error!(partition = %log.borrow().id, ?range, "records at rest are damaged: who reads them is told so");
+                        tracing::error!(partition = %log.borrow().id, ?range, "the scrub found corrupt records; fetches in this offset range will fail with \
+                             CORRUPT_MESSAGE");
                     }
                     found.extend(damaged);
                     offset = next_offset;
@@ -130,6 +132,6 @@ impl Scrubber {
     }
 
     fn note_unread(&self, log: &SharedLog, error: &io::Error) {
-        tracing::warn!(partition = %log.borrow().id, "it could not be read through for damage: {error}");
+        tracing::warn!(partition = %log.borrow().id, "failed to scrub the log; skipping it until the next scrub: {error}");
     }
 }

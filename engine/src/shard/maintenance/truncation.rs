@@ -1,4 +1,4 @@
-//! Cutting off the ends of logs, on behalf of whoever knows what the partition's leader has.
+//! Truncates logs to an offset chosen by the caller, normally the point where a follower diverges from its leader.
 
 use std::io;
 use std::rc::Rc;
@@ -30,7 +30,7 @@ impl Truncator {
         Truncator { context: context.clone(), store: store.clone(), house: house.clone(), repairs: repairs.clone() }
     }
 
-    /// Cuts logs one after another; gives their new ends.
+    /// Truncates the given logs one at a time and returns their new end offsets.
     pub(in crate::shard) async fn truncate(&self, parts: Vec<(PartitionId, i64)>) -> Vec<Result<i64, ErrorCode>> {
         let mut ends = Vec::with_capacity(parts.len());
         for (id, at) in parts {
@@ -55,7 +55,7 @@ impl Truncator {
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
         let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
         let means = self.means_of_cut(id);
-        // Meanwhile checkpoints look at it, and wait for its end.
+        // Mark the log dirty first, so that a concurrent checkpoint waits for the truncation to finish.
         self.store.watched.touch(&log, &mut log.borrow_mut());
         let mut tried = None;
         let result = loop {
@@ -70,18 +70,18 @@ impl Truncator {
         self.store.watched.touch(&log, &mut log.borrow_mut());
         match result {
             Ok(end) => {
-                // What it had above takes room until a checkpoint has forgotten it.
+                // The truncated data can be deleted from disk only after the next checkpoint.
                 self.house.schedule_pruning([log]);
                 self.house.wake();
                 Ok(end)
             }
             Err(error) => {
-                tracing::warn!(partition = %id, at, "the log was not cut: {error}");
+                tracing::warn!(partition = %id, at, "failed to truncate the log: {error}");
                 Err(match (error.kind(), DiskFault::of(&error)) {
                     (io::ErrorKind::InvalidInput, _) => ErrorCode::OffsetOutOfRange,
                     (io::ErrorKind::InvalidData, _) => ErrorCode::CorruptMessage,
                     (_, DiskFault::Flush) => {
-                        self.context.failure.set(format!("a flush before a cut failed: {error}"));
+                        self.context.failure.set(format!("a flush before a log truncation failed: {error}"));
                         ErrorCode::KafkaStorageError
                     }
                     _ => ErrorCode::KafkaStorageError,

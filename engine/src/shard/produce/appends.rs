@@ -1,7 +1,7 @@
-//! Batches that have passed their check, on their way to stable storage, and those who wait for that.
+//! Appends validated batches, and completes produce requests once the batches are on stable storage.
 //!
-//! The invariant: an answer leaves when its records are committed, and every group before them, but for acks=0 and
-//! `durability=relaxed`.
+//! Invariant: a response is sent only when its records and all earlier journal commit groups are committed. The
+//! exceptions are acks=0 and `durability=relaxed`.
 
 use std::rc::Rc;
 
@@ -17,7 +17,8 @@ use crate::shard::purgatory::PendingProduce;
 use crate::shard::reply::ReplyTo;
 
 impl Shard {
-    /// Appends a batch that has passed its check; gives its answer and the offset that must be durable for it.
+    /// Appends a validated batch. Returns the produce result and the offset, if any, that must be committed before the
+    /// result is sent.
     pub(in crate::shard) async fn append(
         self: &Rc<Shard>,
         produce: &Produce,
@@ -29,12 +30,13 @@ impl Shard {
             if let Err(refusal) = self.wait_as_leader(part.id, size, produce.deadline).await {
                 return (self.refuse_for_now(part, refusal), None);
             }
-            // The queue and the slow lane may have waited for the same room.
+            // Check again: the produce queue and the slow path may have been waiting for the same free space.
             if self.context.journal.has_room(size) && self.has_disk_room(part.id, size) {
                 break;
             }
         }
-        // Its check may have taken so long that the shard has ended cleanly: no start would look for the batch.
+        // The shard may have shut down cleanly during a long validation. The next startup would then not replay this
+        // batch.
         if !self.health.takes_appends() {
             return (self.refuse_for_now(part, ErrorCode::KafkaStorageError), None);
         }
@@ -42,7 +44,7 @@ impl Shard {
         let Some(partition) = partitions.get_mut(&part.id) else {
             return (Produced::refused(ErrorCode::NotLeaderOrFollower), None);
         };
-        // Maybe only since it waited.
+        // The log may have failed during the wait above.
         if partition.log.borrow().is_broken() {
             partition.note_refused(part);
             return (Produced::refused(ErrorCode::KafkaStorageError), None);
@@ -66,7 +68,8 @@ impl Shard {
         match outcome {
             Outcome::Answered(result) => (result, None),
             Outcome::Appended(_, result) if produce.acks == 0 => (result, None),
-            // A transaction that commits has all that was acknowledged.
+            // Transactional batches are never acknowledged early: a committed transaction must contain every
+            // acknowledged record.
             Outcome::Appended(end, result) if partition.is_relaxed(produce.acks) && !batch.is_transactional => {
                 self.stats.count_unflushed(part.id, partition.log.borrow().durable_end_offset(), end);
                 (result, None)
@@ -81,7 +84,8 @@ impl Shard {
         }
     }
 
-    /// Refuses what its producer sends again when there is room.
+    /// Rejects a batch with a retriable error, and records the rejection in the partition because the producer will
+    /// resend the batch.
     pub(super) fn refuse_for_now(&self, part: &message::ProducePart, error: ErrorCode) -> Produced {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&part.id) {
             partition.note_refused(part);
@@ -113,7 +117,8 @@ impl Shard {
         }
     }
 
-    /// Hands each durable group to its partitions, for ever.
+    /// Task that applies each durable commit group to its partitions and completes the requests waiting for it. Never
+    /// returns.
     pub(in crate::shard) async fn settle_durable_groups(&self) {
         loop {
             let durable = self.context.journal.next_durable().await;

@@ -1,7 +1,9 @@
-//! Waiting for room: in the journal, and in memory for what is in no segment yet.
+//! Backpressure: appends wait for disk quota, journal space, and memory for undrained records.
 //!
-//! The queue of produce requests waits with its head, so that a connection's order is its partitions' order. The invariant:
-//! a request waits no longer than it has asked to, whatever stands before it, and never for room that is not to come.
+//! The whole produce queue waits while its head does, which preserves each connection's batch order.
+//!
+//! Invariant: a request never waits past its own timeout, whatever is ahead of it in the queue, and never waits for
+//! space that will not be freed.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,30 +18,31 @@ use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::storage::data_dirs::Home;
 
-/// How often queued requests are looked at whose time may be over, while what stands before them waits.
+/// How often queued requests are checked for timeouts while the head of the queue is blocked.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a batch waits for room on one of several disks, before it is refused, and those after it at once until there is some:
-/// whoever writes to the others waits behind it.
+/// With several data directories, the maximum wait for disk quota. Short, because the wait also blocks writes to the
+/// other disks. After a timeout, batches for that directory are rejected immediately until quota is granted.
 const ROOM_WAIT: Duration = Duration::from_millis(100);
 
 /// Tracks how long a leader has been out of capacity, which limits how long further batches wait.
 #[derive(Default)]
 pub(crate) struct Backpressure {
-    /// Since when producers have waited for room in vain, and when one last has.
+    /// The start of the current streak of timed-out waits for space, and the time of the latest timeout.
     short: Cell<Option<(Instant, Instant)>>,
 }
 
 impl Shard {
-    /// As [`Shard::wait_for_all`], for a producer's batch. In a cluster none waits once none has found room for `replica.lag.time.max.ms`: a
-    /// leader that refuses hands over (replication R24), and one that lets its producers wait keeps them from replicas that have room.
+    /// Like [`Shard::wait_for_capacity`], for a produced batch. In a cluster, batches stop waiting once no space has
+    /// been available for `replica.lag.time.max.ms`. The rejections move leadership to a replica that has space
+    /// (replication R24: a leader that cannot store may hand over).
     pub(super) async fn wait_as_leader(
         self: &Rc<Shard>,
         id: PartitionId,
         size: usize,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
-        // A batch with a journal file of its own always waits for that.
+        // An oversized batch always has to wait for its dedicated journal file.
         let Some(cluster) = self.cluster.as_ref().filter(|_| size <= self.context.largest_batch) else {
             return self.wait_for_all(id, size, deadline).await;
         };
@@ -53,7 +56,8 @@ impl Shard {
         waited
     }
 
-    /// Waits for all that an append of `size` bytes needs; or why it is refused.
+    /// Waits for the disk quota, journal space and memory needed to append `size` bytes. Fails with `REQUEST_TIMED_OUT`
+    /// or `KAFKA_STORAGE_ERROR`.
     pub(in crate::shard) async fn wait_for_all(
         self: &Rc<Shard>,
         id: PartitionId,
@@ -91,7 +95,7 @@ impl Shard {
             self.wait_patiently(id, self.store.drained.until(|| self.store.tails.has_memory().then_some(())), deadline)
                 .await?;
         }
-        // Another batch of the partition may wait for its segment.
+        // Earlier batches of this partition may still be waiting for a direct segment write.
         let has_direct_room = || {
             let partitions = self.context.partitions.borrow();
             partitions.get(&id).is_none_or(|partition| partition.log.borrow().has_direct_room())
@@ -102,13 +106,14 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether a batch of that size fits into what producers may fill of the partition's disk; also if there is no such partition.
+    /// Returns true if `size` bytes fit into the quota of the partition's data directory, or if the partition does not
+    /// exist.
     pub(super) fn has_disk_room(&self, id: PartitionId, size: usize) -> bool {
         self.context.at_home(id, |home| home.has_room(size)).unwrap_or(true)
     }
 
-    /// Waits for `room`, but no longer than until the deadline, or until nothing may be appended to the partition any more.
-    /// Whoever comes later in the queue is answered meanwhile when its own time is over.
+    /// Waits for the `space` future, failing at the deadline or when the partition stops accepting appends. Meanwhile
+    /// expires queued requests whose own deadlines pass.
     async fn wait_patiently(
         &self,
         id: PartitionId,

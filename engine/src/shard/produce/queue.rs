@@ -1,11 +1,12 @@
-//! Produce requests on their way into the partitions.
+//! The produce queue and its slow path.
 //!
-//! Batches are judged and appended one after another, in the order of their arrival. One whose check outlasts its turn,
-//! for it unpacks to much, or that waits for a journal file of its own, leaves that queue for the slow lane and lets
-//! others overtake it. The invariant: what one connection sends enters a partition in the order of its arrival, for
-//! whatever follows a batch that is in the slow lane, from the same connection to the same partition, waits for it
-//! there. In the slow lane one check is under way at a time, so that its memory is that of one; the connections take
-//! turns.
+//! Batches are validated and appended one at a time, in arrival order. A batch moves to the slow path, where others can
+//! overtake it, if its validation exceeds one time slice (because it decompresses to a large size) or if it needs a
+//! dedicated journal file. The slow path validates one batch at a time to limit memory use, and serves connections
+//! round-robin.
+//!
+//! Invariant: batches from one connection enter a partition in arrival order. While a batch is on the slow path, later
+//! batches from the same connection to the same partition queue behind it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -27,17 +28,17 @@ use crate::shard::message::{Origin, Produce, ProducePart, Produced};
 use crate::shard::partition::BatchRules;
 use crate::shard::reply::ReplyTo;
 
-/// A check in the slow lane may take so long in any case: else, with many large batches on their way, each would be given
-/// up just before it is done.
+/// Minimum time allowed for a slow path validation, even past the request's deadline. Otherwise, with many large
+/// batches queued, each would time out just before it finished.
 const LEAST_CHECK: Duration = Duration::from_secs(5);
 
-/// A request, and what has become of its parts.
+/// A produce request being processed, with the per-partition results so far.
 pub(super) struct Gathering {
     pub(super) produce: Produce,
     reply: Cell<Option<ReplyTo>>,
     results: RefCell<Vec<Option<Appended>>>,
     left: Cell<usize>,
-    /// When its turn began.
+    /// When the request left the queue.
     begun: Instant,
 }
 
@@ -49,39 +50,39 @@ impl Gathering {
     }
 }
 
-/// A check under way.
+/// A batch validation in progress.
 type Check = Pin<Box<dyn Future<Output = Checked>>>;
 
-/// A check that has ended.
+/// The outcome of a batch validation.
 struct Checked {
     verdict: Result<Verdict, Rejected>,
-    /// What it has cost, as a [`Pace`] counts.
+    /// CPU cost of the validation, in [`YieldBudget`] units.
     cost: usize,
     scratch: Scratch,
 }
 
-/// A part in the slow lane.
+/// One partition's batch waiting on the slow path.
 struct Late {
     of: Rc<Gathering>,
     part: usize,
-    /// What has been checked of it already.
+    /// The partly completed validation, if it was kept.
     check: Option<Check>,
 }
 
-/// Requests that wait for their turn.
+/// FIFO queue of produce requests waiting to be validated and appended.
 #[derive(Default)]
 pub(crate) struct Queue {
-    /// Each with when it came.
+    /// The queued requests, each with its reply channel and arrival time.
     pub(crate) produces: RefCell<VecDeque<(Produce, ReplyTo, Instant)>>,
     pub(crate) bell: Bell,
     pub(crate) scratch: RefCell<Scratch>,
 }
 
-/// The slow lane.
+/// Per-connection queues of batches that are too large or too slow to validate for the main produce queue.
 #[derive(Default)]
 pub(crate) struct Lane {
     late: RefCell<BTreeMap<Origin, VecDeque<Late>>>,
-    /// How many parts of a connection for a partition are in the lane.
+    /// Number of batches on the slow path, per connection and partition.
     waiting: RefCell<BTreeMap<(Origin, PartitionId), usize>>,
     bell: Bell,
     scratch: RefCell<Option<Scratch>>,
@@ -92,7 +93,7 @@ impl Lane {
         self.waiting.borrow().contains_key(&(origin, id))
     }
 
-    /// Whether anything of the connection is in the lane.
+    /// Returns true if the connection has any batch on the slow path.
     fn holds_any(&self, origin: Origin) -> bool {
         let first = PartitionId { topic_id: Uuid::ZERO, partition: i32::MIN };
         self.waiting.borrow().range((origin, first)..).next().is_some_and(|((other, _), _)| *other == origin)
@@ -109,20 +110,20 @@ impl Lane {
         self.bell.ring();
     }
 
-    /// The next part of the connection that follows `last`.
+    /// Pops the oldest batch of the connection that follows `last` in round-robin order.
     fn next(&self, last: Origin) -> Option<Late> {
         let mut late = self.late.borrow_mut();
         let behind = late.range((Bound::Excluded(last), Bound::Unbounded)).next();
         let origin = *behind.or_else(|| late.iter().next())?.0;
-        let of_origin = late.get_mut(&origin).expect("it was found");
-        let next = of_origin.pop_front().expect("a connection without parts is not kept");
+        let of_origin = late.get_mut(&origin).expect("the connection was just found in the map");
+        let next = of_origin.pop_front().expect("a connection's slow path queue is removed when it becomes empty");
         if of_origin.is_empty() {
             late.remove(&origin);
         }
         Some(next)
     }
 
-    /// Takes out the parts whose time is over.
+    /// Removes and returns the batches whose request deadline has passed.
     fn take_expired(&self, now: Instant) -> Vec<Late> {
         let mut expired = Vec::new();
         self.late.borrow_mut().retain(|_, of_origin| {
@@ -137,7 +138,7 @@ impl Lane {
 
     fn passed(&self, origin: Origin, id: PartitionId) {
         let mut waiting = self.waiting.borrow_mut();
-        let count = waiting.get_mut(&(origin, id)).expect("it was in the lane");
+        let count = waiting.get_mut(&(origin, id)).expect("a batch leaving the slow path must have been counted on entry");
         *count -= 1;
         if *count == 0 {
             waiting.remove(&(origin, id));
@@ -146,7 +147,7 @@ impl Lane {
 }
 
 impl Shard {
-    /// Judges and appends what comes, for ever.
+    /// Task that validates and appends queued produce requests. Never returns.
     pub(in crate::shard) async fn append_produces(self: &Rc<Shard>) {
         let pace = Pace::new(&self.context.io);
         loop {
@@ -163,7 +164,8 @@ impl Shard {
         }
     }
 
-    /// Appends the part, or leaves it to the slow lane; gives what that has cost beyond the bytes that came.
+    /// Validates and appends one partition's batch, or moves it to the slow path. Returns the CPU cost beyond that
+    /// already charged for its wire size.
     async fn take_part(self: &Rc<Shard>, of: &Rc<Gathering>, part: usize) -> usize {
         let asked = &of.produce.parts[part];
         if self.lane.holds(of.produce.origin, asked.id) {
@@ -179,12 +181,12 @@ impl Shard {
         };
         let now_ms = self.context.io.wall_clock_ms();
         if asked.records.len() > self.context.largest_batch {
-            // It waits for a journal file of its own.
+            // An oversized batch has to wait for a dedicated journal file.
             self.lane.push(Late { of: of.clone(), part, check: None });
             return 0;
         }
         if !rules.checks_at_once(asked) && self.lane.holds_any(of.produce.origin) {
-            // A connection with a batch in the lane sends more like it: they go there untried.
+            // A connection with a batch on the slow path probably sends more of the same, so skip the attempt.
             self.lane.push(Late { of: of.clone(), part, check: None });
             return 0;
         }
@@ -198,7 +200,7 @@ impl Shard {
         let mut check = check(&self.context.io, rules, asked, of.produce.version, now_ms, scratch);
         match future::poll_once(&mut check).await {
             None => {
-                // A check under way holds memory: it is kept only if it is next, else begun anew in its turn.
+                // A partial validation holds memory. Keep it only if this batch is next; otherwise restart it later.
                 let check = self.lane.is_empty().then_some(check);
                 self.lane.push(Late { of: of.clone(), part, check });
                 TURN
@@ -213,7 +215,7 @@ impl Shard {
         }
     }
 
-    /// Checks and appends what is in the slow lane, for ever.
+    /// Task that validates and appends the batches on the slow path. Never returns.
     pub(in crate::shard) async fn append_late(self: Rc<Shard>) {
         let mut last = Origin::default();
         loop {
@@ -235,7 +237,7 @@ impl Shard {
                         let result = verdict.map(|verdict| verdict.attach(&asked.records));
                         self.judge_and_append(&of, part, result).await
                     }
-                    // Nobody waits for it any more, but others for the lane.
+                    // The request has timed out. Abandon the validation so that other batches can proceed.
                     None => (self.refuse_for_now(asked, ErrorCode::RequestTimedOut), None),
                 },
             };
@@ -244,7 +246,7 @@ impl Shard {
         }
     }
 
-    /// What the check gives, if it ends in time.
+    /// Runs a validation to completion. Returns `None` if it times out.
     async fn in_time(&self, of: &Gathering, check: Check) -> Option<Checked> {
         let until = of.produce.deadline.max(self.context.io.now() + LEAST_CHECK);
         let late = async {
@@ -254,7 +256,7 @@ impl Shard {
         future::or(async { Some(check.await) }, late).await
     }
 
-    /// Answers the requests in the queue and in the slow lane whose time is over.
+    /// Fails with `REQUEST_TIMED_OUT` the requests in the queue and on the slow path whose deadline has passed.
     pub(super) fn expire_queued(&self) {
         if planted!(QueueWaitsForItsHead) {
             return;
@@ -281,7 +283,7 @@ impl Shard {
         self.settle_part(of, part, (refusal, None));
     }
 
-    /// What a batch must keep to, or why there is nothing to check.
+    /// Returns the validation rules for a batch, or an error result if its partition cannot accept appends.
     fn rules_for(&self, part: &ProducePart) -> Result<BatchRules, Produced> {
         let rules = match self.context.partitions.borrow().get(&part.id) {
             Some(partition) if partition.leads_in().is_some() && !self.health.takes_appends() => {
@@ -290,7 +292,7 @@ impl Shard {
             Some(partition) => partition.batch_rules(),
             None => Err(ErrorCode::NotLeaderOrFollower),
         };
-        // Noted, so that no later batch of that producer is taken before this one comes again.
+        // Record the rejection, so that no later batch of this producer is accepted before this one is retried.
         rules.map_err(|refusal| self.refuse_for_now(part, refusal))
     }
 
@@ -327,15 +329,15 @@ impl Shard {
         if of.left.get() > 0 {
             return;
         }
-        let all = of.results.take().into_iter().map(|result| result.expect("none is left"));
+        let all = of.results.take().into_iter().map(|result| result.expect("every partition of a completed produce request must have a result"));
         let (results, ends): (Vec<Produced>, Vec<_>) = all.unzip();
         self.stats.count_append(of.begun);
-        let reply = of.reply.take().expect("a request is whole once");
+        let reply = of.reply.take().expect("a produce request must complete only once");
         self.answer_when_durable(&of.produce, results, ends, reply);
     }
 }
 
-/// Begins to check a part.
+/// Returns a future that validates one partition's batch, yielding periodically.
 fn check(io: &Io, rules: BatchRules, part: &ProducePart, version: i16, now_ms: i64, mut scratch: Scratch) -> Check {
     let (pace, records) = (Pace::new(io), part.records.clone());
     Box::pin(async move {

@@ -1,12 +1,13 @@
-//! Producers of whom a partition has refused a batch for now: for want of room, or as a follower.
+//! Preserves producer ordering after a batch is rejected with a retriable error (out of space, or not the leader).
 //!
-//! A log takes any sequence from a producer that it does not know, as Kafka's does. So with several batches in
-//! flight, of which the first finds a full disk and the next one room again, the next would be taken before it: a
-//! hole that the first one's repetition cannot fill any more. Here it is remembered which sequence must come first. A
-//! restart forgets it: then the connection is gone too, and the producer begins with its first batch.
+//! As in Kafka, a log accepts any sequence number from a producer it does not know. If the first of several in-flight
+//! batches hits a full disk and the second finds space, the second would be appended and the retry of the first could
+//! never fill the gap. This module remembers which sequence must be appended first. The state need not survive a
+//! restart: the connection is lost too, so the producer resends from its first batch.
 //!
-//! What is in flight behind such a batch is refused for now too. Told that it is out of order, as by Kafka, librdkafka begins a new epoch
-//! and sends all again that it has no answer to, also what is stored.
+//! The batches in flight after the rejected one also get a retriable error. Given Kafka's
+//! `OUT_OF_ORDER_SEQUENCE_NUMBER`, librdkafka would bump its epoch and resend every unacknowledged batch, including
+//! ones already stored.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,34 +19,36 @@ use crate::log::producers::state::Incoming;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 
-/// So many batches may be in flight behind one that was refused. Further ones are out of order: the log may have lost what they follow.
+/// Maximum number of batches after a rejected one that get a retriable error. Further ones are reported as out of
+/// order, because the log may really have lost their predecessors.
 const IN_FLIGHT_BEHIND: u8 = 4;
 
-/// See the module.
+/// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot
+/// overtake its retry.
 pub(crate) struct Refusals {
     refused: Rc<RefCell<Refused>>,
     memory: ProducerMemory,
 }
 
-/// By producer id: the epoch, the lowest sequence that was refused, how many batches have come behind that since, and the producer's
-/// place in the memory.
+/// Maps a producer id to its epoch, the lowest rejected sequence, the number of later batches seen since, and its slot
+/// in the producer state memory.
 #[derive(Default)]
 struct Refused(BTreeMap<i64, (i16, i32, u8, Place)>);
 
 impl Remembers for RefCell<Refused> {
     fn forget(&self, producer_id: i64) -> (Place, usize) {
-        let (.., place) = self.borrow_mut().0.remove(&producer_id).expect("who is forgotten was refused");
+        let (.., place) = self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a rejection entry");
         (place, PRODUCER_NOTE_BYTES)
     }
 }
 
 impl Refusals {
-    /// None, which are remembered in `memory`, as long as there is room.
+    /// Creates an empty tracker. Entries are charged to `memory` and may be evicted when it is full.
     pub(crate) fn new(memory: ProducerMemory) -> Refusals {
         Refusals { refused: Rc::default(), memory }
     }
 
-    /// A batch that its producer is going to send again was refused.
+    /// Records a rejected batch that the producer will resend.
     pub(crate) fn note(&mut self, producer_id: i64, epoch: i16, first_sequence: i32) {
         if producer_id < 0 || first_sequence == NO_SEQUENCE {
             return;
@@ -66,7 +69,7 @@ impl Refusals {
         self.memory.keep_to_bound();
     }
 
-    /// What a batch is told that the log is not to take yet, if it would overtake one that was refused.
+    /// Returns the error for `batch` if it would overtake a rejected batch of the same producer, otherwise `None`.
     pub(crate) fn hold_back(&mut self, batch: &Incoming) -> Option<ErrorCode> {
         let mut refused = self.refused.borrow_mut();
         let (epoch, sequence, behind, _) = refused.0.get_mut(&batch.producer_id)?;
@@ -74,7 +77,7 @@ impl Refusals {
             return None;
         }
         *behind = behind.saturating_add(1);
-        // Clients send it again, and know that it is not stored.
+        // Clients retry on `NOT_ENOUGH_REPLICAS` and know that the batch was not stored.
         Some(if *behind <= IN_FLIGHT_BEHIND {
             ErrorCode::NotEnoughReplicas
         } else {
@@ -82,7 +85,7 @@ impl Refusals {
         })
     }
 
-    /// The log has taken a batch of the producer.
+    /// Clears the producer's entry after one of its batches was accepted.
     pub(crate) fn settled(&mut self, producer_id: i64) {
         if let Some((.., place)) = self.refused.borrow_mut().0.remove(&producer_id) {
             self.memory.leave(place, PRODUCER_NOTE_BYTES);
@@ -117,8 +120,8 @@ mod tests {
             assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::NotEnoughReplicas));
         }
         assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::OutOfOrderSequenceNumber));
-        assert!(refusals.hold_back(&batch(7, 0, 3)).is_none(), "the one that was refused itself");
-        assert!(refusals.hold_back(&batch(7, 1, 5)).is_none(), "a new epoch begins anew");
+        assert!(refusals.hold_back(&batch(7, 0, 3)).is_none(), "the retry of the rejected batch must be accepted");
+        assert!(refusals.hold_back(&batch(7, 1, 5)).is_none(), "a new producer epoch must not be held back");
         assert!(refusals.hold_back(&batch(8, 0, 5)).is_none());
         refusals.settled(7);
         assert!(refusals.hold_back(&batch(7, 0, 5)).is_none());

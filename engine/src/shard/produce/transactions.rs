@@ -1,7 +1,9 @@
-//! A shard's part in transactions: who may append to one, its markers, and who has one open.
+//! The partition side of transactions: verifying producers, writing markers and describing open transactions.
 //!
-//! What a transaction is and when it ends is the coordinator's to decide. Invariant: a marker is answered when
-//! it is on stable storage, and never judged twice: what was refused left no trace.
+//! The transaction coordinator decides when and how a transaction ends.
+//!
+//! Invariant: a marker is acknowledged only once it is on stable storage. It is validated once, and a rejected marker
+//! changes no state.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,14 +27,14 @@ impl Shard {
     }
 
     pub(in crate::shard) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
-        // Any replica answers: `kafka-transactions find-hanging` asks a broker for all that it holds.
+        // Followers respond too: `kafka-transactions find-hanging` queries every replica on a broker.
         match self.context.partitions.borrow().get(id).filter(|partition| partition.is_held()) {
             Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }
     }
 
-    /// Appends markers in their order and answers when the last of them is durable.
+    /// Appends transaction markers in order and replies when all of them are committed.
     pub(in crate::shard) async fn write_markers(self: Rc<Shard>, parts: Vec<MarkerPart>, reply: ReplyTo) {
         let mut ends = Vec::with_capacity(parts.len());
         for part in &parts {
@@ -48,7 +50,8 @@ impl Shard {
         }
     }
 
-    /// Gives what its answer waits for.
+    /// Appends one marker, waiting for journal space if needed. Returns the position that must be committed before
+    /// replying.
     async fn append_marker(&self, part: &MarkerPart) -> Result<Awaited, ErrorCode> {
         loop {
             self.context.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -77,9 +80,9 @@ impl Shard {
     }
 }
 
-/// How long a marker waits for room in the journal before it looks whether there is ever going to be some.
+/// How long a marker waits for journal space before rechecking leadership and disk state.
 const MARKER_ROOM_WAIT: Duration = Duration::from_secs(5);
-/// How long a marker waits that finds a coordinator in the midst of an append to its partition.
+/// Poll interval of a marker that is waiting for a coordinator to finish appending to the same partition.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 
 fn errors(results: Vec<Produced>) -> Reply {

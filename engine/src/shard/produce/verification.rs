@@ -1,9 +1,9 @@
-//! Transactional producers that may open a transaction in a partition (KIP-890).
+//! Transaction verification guards of a partition (KIP-890).
 //!
-//! A batch that opens a transaction is appended only with a [`Guard`]: given before the coordinator was asked,
-//! good until the marker of that transaction or the batch itself is appended. So a batch that was verified, then
-//! delayed, cannot open a transaction after the marker of the one that it belonged to. Nothing of this is on
-//! stable storage: after a restart producers are verified again. It knows no coordinator.
+//! A batch that opens a transaction is appended only with a [`VerificationGuard`]. The guard is issued before the
+//! coordinator is consulted, and is valid until that batch or the transaction's marker is appended. A batch that is
+//! verified and then delayed therefore cannot reopen a transaction after its marker. Guards are not persisted;
+//! producers are verified again after a restart. Contacting the coordinator is the caller's job.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,29 +17,29 @@ use crate::shard::message::{Guard, VerifyTransaction};
 struct Entry {
     guard: Guard,
     epoch: i16,
-    /// The lowest sequence that asked: no later batch may overtake it.
+    /// The lowest sequence number for which verification was requested. Later batches must not overtake that one.
     lowest_sequence: i32,
     bumps_epoch: bool,
     place: Place,
 }
 
-/// By producer id.
+/// Outstanding guards by producer id.
 #[derive(Default)]
 struct Entries(BTreeMap<i64, Entry>);
 
 impl Remembers for RefCell<Entries> {
     fn forget(&self, producer_id: i64) -> (Place, usize) {
-        let entry = self.borrow_mut().0.remove(&producer_id).expect("who is forgotten was known");
+        let entry = self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a verification entry");
         (entry.place, PRODUCER_NOTE_BYTES)
     }
 }
 
-/// The guards that a partition has given out.
+/// The transaction verification guards that a partition has issued.
 pub(crate) struct Verifications {
     entries: Rc<RefCell<Entries>>,
     memory: ProducerMemory,
     given: u64,
-    /// So many were given in earlier leader epochs.
+    /// Number of guards issued in earlier leader epochs. Guards up to this number are stale.
     given_before: u64,
 }
 
@@ -50,12 +50,12 @@ impl Drop for Verifications {
 }
 
 impl Verifications {
-    /// None, which are remembered in `memory`, as long as there is room.
+    /// Creates an empty set of guards. Entries are charged to `memory` and may be evicted when it is full.
     pub(crate) fn new(memory: ProducerMemory) -> Verifications {
         Verifications { entries: Rc::default(), memory, given: 0, given_before: 0 }
     }
 
-    /// The guard of the producer. Requests that ask at the same time get the same one.
+    /// Returns the producer's guard, issuing one if needed. Concurrent requests of a producer share the same guard.
     pub(crate) fn begin(&mut self, wanted: &VerifyTransaction) -> Guard {
         let id = wanted.producer_id;
         if self.entries.borrow().0.get(&id).is_some_and(|entry| entry.epoch < wanted.epoch) {
@@ -74,7 +74,7 @@ impl Verifications {
         }
         let guard = {
             let mut entries = self.entries.borrow_mut();
-            let entry = entries.0.get_mut(&id).expect("it is there now");
+            let entry = entries.0.get_mut(&id).expect("the verification entry exists or was just inserted");
             if wanted.epoch == entry.epoch {
                 entry.lowest_sequence = entry.lowest_sequence.min(wanted.first_sequence);
             }
@@ -85,7 +85,7 @@ impl Verifications {
         guard
     }
 
-    /// No guard that it has given holds any more.
+    /// Invalidates every guard issued so far.
     pub(crate) fn void_all(&mut self) {
         self.given_before = self.given;
         std::mem::take(&mut self.entries.borrow_mut().0)
@@ -99,13 +99,13 @@ impl Verifications {
         }
     }
 
-    /// Judges the batch that would open a transaction; `known` says whether the partition remembers anything of
-    /// the producer. If it does, the batch is the next one: its sequence has been judged, and a lower one that asked
-    /// was of a batch that came twice.
+    /// Checks a batch that would open a transaction. `known` is true if the partition has state for the producer. In
+    /// that case the sequence was already validated, and any lower sequence seen here belonged to a duplicate.
     ///
     /// # Errors
-    /// NOT_LEADER_OR_FOLLOWER with a guard of an earlier leader epoch, after which the batch is sent again; else
-    /// INVALID_TXN_STATE without the right guard; OUT_OF_ORDER_SEQUENCE_NUMBER for a batch that overtook another.
+    /// - `NOT_LEADER_OR_FOLLOWER` (retriable) for a guard from an earlier leader epoch.
+    /// - `INVALID_TXN_STATE` for a missing or wrong guard.
+    /// - `OUT_OF_ORDER_SEQUENCE_NUMBER` if the batch overtook an earlier one.
     pub(crate) fn check(
         &self,
         producer_id: i64,
@@ -126,13 +126,13 @@ impl Verifications {
         Ok(())
     }
 
-    /// The producer's transaction has opened: its guard is used up.
+    /// Consumes the producer's guard after its transaction has opened.
     pub(crate) fn opened(&mut self, producer_id: i64) {
         self.remove(producer_id);
     }
 
-    /// A marker has ended a transaction: guards of it and of earlier ones are void. If the epoch was raised for the
-    /// marker, the next transaction has the marker's epoch, and its first batch may have asked already.
+    /// Invalidates the guard of the transaction that a marker has ended, or of an earlier one. If the epoch was
+    /// `bumped`, a guard with the marker's epoch belongs to the next transaction and is kept.
     pub(crate) fn ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
         let is_over = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
         if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| is_over(entry.epoch)) {
@@ -171,12 +171,12 @@ mod tests {
         let mut verifications = Verifications::new(ProducerMemory::default());
         let guard = Some(verifications.begin(&wants(0)));
         verifications.ended(7, 0, true);
-        assert_eq!(verifications.check(7, 0, guard, true), Ok(()), "the marker of the transaction before");
+        assert_eq!(verifications.check(7, 0, guard, true), Ok(()), "the previous transaction's marker must not invalidate the guard");
         verifications.ended(7, 1, true);
         assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState));
         let guard = Some(verifications.begin(&wants(0)));
         verifications.ended(7, 0, false);
-        assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState), "version 1");
+        assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState), "in transaction version 1, a marker of the same epoch must invalidate the guard");
         let old = verifications.begin(&wants(0));
         let next = verifications.begin(&VerifyTransaction { epoch: 1, ..wants(0) });
         assert_ne!(old, next);
@@ -187,7 +187,7 @@ mod tests {
     fn a_batch_that_came_twice_does_not_hold_up_the_next_transaction() {
         let mut verifications = Verifications::new(ProducerMemory::default());
         let version_1 = |first_sequence| VerifyTransaction { bumps_epoch: false, ..wants(first_sequence) };
-        // Its transaction has ended, and the coordinator refuses it; the guard stays.
+        // A duplicate from a completed transaction. The coordinator rejects it, but its guard remains.
         verifications.begin(&version_1(0));
         let guard = Some(verifications.begin(&version_1(3)));
         assert_eq!(verifications.check(7, 3, guard, true), Ok(()));

@@ -1,6 +1,7 @@
-//! What a follower does with an append: it goes into the same journal, under the same bounds, as a producer's batch.
+//! The follower side of replication. Batches from the leader go into the same journal, under the same limits, as
+//! produced batches.
 //!
-//! The invariant: nothing is awaited between a replica's verdict on an append and what is appended by it.
+//! Invariant: there is no await between the replica's decision to accept an append and the write to the log.
 
 use std::rc::Rc;
 
@@ -19,18 +20,19 @@ use crate::replication::message::{Answer, Append, Hindrance};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 
-/// What is to be done next about an append.
+/// The next step in handling an append from the leader.
 enum Next {
     Done,
-    /// Ask the replica again.
+    /// Evaluate the append again, since the log has changed.
     Again,
-    /// Wait until there is room for so many bytes.
+    /// Wait until there is space for this many bytes, then evaluate the append again.
     Wait(usize),
     Answer(Answer),
 }
 
 impl Shard {
-    /// Takes an append, or says why not. What is taken is acknowledged when it is durable.
+    /// Applies an append from the leader, or responds with the reason for rejecting it. Accepted batches are
+    /// acknowledged once they are durable.
     pub(super) async fn take_append(
         self: &Rc<Shard>,
         upstream: &Rc<Upstream>,
@@ -54,7 +56,7 @@ impl Shard {
                 }
                 Next::Wait(size) => match self.wait_for_all(id, size, deadline).await {
                     Ok(()) => {}
-                    // It is only slow, which its leader judges.
+                    // The disk is only slow. The leader decides whether this follower lags too much.
                     Err(ErrorCode::RequestTimedOut) => upstream.hurries_until.set(self.context.io.now() + patience),
                     Err(_) => return upstream.answer(id, append.refused(Hindrance::Storage)),
                 },
@@ -76,7 +78,8 @@ impl Shard {
             return not_ready;
         };
         let log = partition.log.borrow();
-        // A log that has lost something says nothing to a leader before it has given that up, if it may.
+        // A log that has lost records must not report its position to a leader until the lost part has been truncated,
+        // where that is allowed.
         let mut has_lost_some = log.is_suspended() || log.first_damage().is_some();
         if planted!(AckPastHole) {
             has_lost_some = log.is_suspended();
@@ -104,12 +107,15 @@ impl Shard {
             Step::Empty(start) => (mend(Mending::Empty(start)), None),
             Step::Inherit(bounds) => (mend(Mending::Inherit(bounds)), None),
             Step::Contradicts(at) => {
-                // A copy of a disk can do that, and then this log is the one to keep. Under simulated faults nothing may.
+                // This can happen if the leader's disk was restored from a copy; this log is then the one to keep. No
+                // simulated fault may cause it.
                 let (name, leader) = (&partition.name, upstream.broker());
-                let what = format!("S2: broker {leader} leads {name} without the committed records from {at} on");
+                let what = format!("broker {leader} leads {name} but is missing committed records from offset {at} onward \
+                     (replication invariant S2: committed records are never truncated)");
                 debug_assert!(false, "{what}");
                 tracing::error!(
-                    "{what}; this replica keeps them, and does not follow. Is that one's disk a copy? See `corelog cluster mark-restored`"
+                    "{what}; this replica keeps those records and stops following. If that broker's disk was \
+                     restored from a copy, see `corelog cluster mark-restored`"
                 );
                 (Next::Answer(append.refused(Hindrance::Storage)), None)
             }
@@ -123,27 +129,28 @@ impl Shard {
         }
     }
 
-    /// Appends what the leader has from `from` on, as far as there is room.
+    /// Appends the leader's batches starting at offset `from`, until all are written or space runs out.
     fn append_copies(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> Next {
         let (mut log, home) = (partition.log.borrow_mut(), partition.home());
-        assert_eq!(from, log.log_end_offset(), "{}: a follower appends at its end", partition.name);
+        assert_eq!(from, log.log_end_offset(), "{}: a follower must append at its log end offset", partition.name);
         let all =
-            chunks.iter().flat_map(|chunk| batches(chunk)).map(|batch| batch.expect("a leader sends whole batches"));
+            chunks.iter().flat_map(|chunk| batches(chunk)).map(|batch| batch.expect("a leader must send complete batches"));
         let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
         while log.log_end_offset() < append.to {
             let (end, filler) = (log.log_end_offset(), &mut Vec::new());
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
                 let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
-                assert!(gap_end <= append.bounds.holes, "{}: only compaction leaves a gap", partition.name);
+                assert!(gap_end <= append.bounds.holes, "{}: offset gaps may occur only in the compacted part of a log", partition.name);
                 *filler = replication::filler(gap_end - end);
-                BatchView::parse(filler).expect("a filler parses")
+                BatchView::parse(filler).expect("a filler batch must parse")
             });
             let size = batch.total_size();
-            // What a leader records on a full disk its followers do too: else no group could commit, and no transaction end.
+            // Like the leader, accept coordinator records and markers on a full disk. Otherwise no group could commit
+            // offsets and no transaction could complete.
             let is_own = partition.is_internal() || batch.attributes().is_control();
             let is_full = !self.health.takes_appends() || home.is_full();
             if log.is_broken() || is_full && !(is_own && self.health.takes_own_appends()) {
-                // It may take that to make room.
+                // Still follow the leader's log start offset, which may be the only way to free space.
                 self.give_up_before(&mut log, append.log_start);
                 return Next::Answer(append.refused(Hindrance::Storage));
             }
@@ -154,7 +161,7 @@ impl Shard {
             log.append_copy(&self.context.journal, &batch, append.epoch);
             home.fill(if is_full { 0 } else { size });
         }
-        assert_eq!(log.log_end_offset(), append.to, "{}: an append ends where it says", partition.name);
+        assert_eq!(log.log_end_offset(), append.to, "{}: after an append, the log must end at the append's end offset", partition.name);
         Next::Again
     }
 
@@ -165,7 +172,8 @@ impl Shard {
         }
     }
 
-    /// R19: gives up what the leader has, once that is durable here. Until then the leader is to say it again.
+    /// Advances the log start offset to the leader's, but not past the local committed end (replication R19: log start
+    /// <= high watermark). Until it gets there, empty appends are rejected so that the leader repeats them.
     fn follow_start(&self, partition: &Partition, append: &Append) -> Next {
         let mut log = partition.log.borrow_mut();
         self.give_up_before(&mut log, append.log_start);

@@ -1,6 +1,9 @@
-//! What a leader sends a follower: from memory at once, also before its own flush; from segments beside that, a piece at a time.
+//! The leader side of replication: pushing batches to followers.
 //!
-//! The invariant: whatever a follower does, no more waits for it than two frames. What it has not taken stays in the log.
+//! Batches still in memory are sent immediately, even before the leader's own flush. Concurrently, followers that are
+//! catching up are served from segments, one piece at a time.
+//!
+//! Invariant: at most two frames are buffered for a follower, however slow it is. Everything else stays in the log.
 
 use std::cell::Cell;
 use std::io;
@@ -21,26 +24,27 @@ use crate::replication::Process;
 use crate::replication::message::{Answer, Append, Message};
 use crate::shard::Shard;
 
-/// A frame is full with so many bytes of batches, and the next waits until less than that does.
+/// Target size of a frame of appends, in bytes. The next frame is built only when less than this is queued.
 const FRAME_BYTES: usize = 1 << 20;
-/// What an append counts for besides its batches.
+/// Bytes counted for each append in addition to its batches.
 const APPEND_BYTES: usize = 128;
-/// So much is read from a segment at a time, and only when less waits for the connection.
+/// Bytes read from a segment at a time for a follower that is catching up. A read starts only when less than this is
+/// queued.
 const PIECE_BYTES: usize = 512 << 10;
-/// A log that cannot be read is left alone for so long.
+/// Delay before a failed log read for a follower is retried.
 const READ_RETRY: Duration = Duration::from_secs(1);
-/// A throttled piece has the bytes of so long, or one batch.
+/// A throttled read covers this much time at the configured rate, or at least one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
-/// After a piece nothing is sent for so long at most, however low the rate.
+/// Maximum pause after a throttled send, however low the rate.
 const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 
-/// The way from a leader to one of its followers.
+/// A leader partition's link to one follower, with the throttles that apply to it.
 pub(super) struct Outlet {
     pub link: Rc<Link>,
     throttles: Throttles,
-    /// Its part in the link's figure.
+    /// This partition's contribution to the link's lag metric, in offsets.
     lag: Cell<i64>,
 }
 
@@ -49,7 +53,7 @@ impl Outlet {
         Outlet { link, throttles, lag: Cell::new(0) }
     }
 
-    /// The follower lacks so many records now.
+    /// Updates the lag metric: the follower now trails by `lag` offsets.
     pub(super) fn count_lag(&self, lag: i64) {
         self.link.stats.lag.add(lag - self.lag.replace(lag));
     }
@@ -61,7 +65,7 @@ impl Drop for Outlet {
     }
 }
 
-/// What has become of a try to send from memory.
+/// The outcome of trying to send a partition's next batches from memory.
 enum Sent {
     Nothing,
     Bytes(usize),
@@ -69,7 +73,7 @@ enum Sent {
 }
 
 impl Shard {
-    /// For as long as the connection lasts.
+    /// Sends in-memory batches of the link's due partitions, for as long as the connection lasts.
     pub(super) async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
         let pace = Pace::new(&self.context.io);
         loop {
@@ -105,7 +109,8 @@ impl Shard {
         self.add_append(link, id, offsets, chunks, appends).map_or(Sent::NotInMemory, Sent::Bytes)
     }
 
-    /// What a follower is to be sent next, and how it is throttled.
+    /// Returns the offsets to send to the follower next and the throttles that apply, or `None` if nothing is to be
+    /// sent.
     fn to_send(&self, link: &Link, id: PartitionId) -> Option<(Range<i64>, Throttles)> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
@@ -117,7 +122,8 @@ impl Shard {
         ))
     }
 
-    /// These are the first batches of what [`Shard::to_send`] has just said. Gives their bytes; `None` if some are missing.
+    /// Adds an append of `chunks`, the first batches of the range just returned by [`Shard::to_send`]. Returns their
+    /// size in bytes, or `None` if batches are missing.
     fn add_append(
         &self,
         link: &Link,
@@ -127,10 +133,10 @@ impl Shard {
         appends: &mut Appends,
     ) -> Option<usize> {
         let mut partitions = self.context.partitions.borrow_mut();
-        let partition = partitions.get_mut(&id).expect("it has something to send");
+        let partition = partitions.get_mut(&id).expect("a partition with batches to send must exist");
         let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
         let end = if offsets.is_empty() { offsets.end } else { log.end_of_copy(offsets.clone(), &chunks)? };
-        let replica = &mut partition.replicated.as_mut().expect("it leads").replica;
+        let replica = &mut partition.replicated.as_mut().expect("a leader partition must have replication state").replica;
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
@@ -151,14 +157,14 @@ impl Shard {
         }
     }
 
-    /// For as long as the connection lasts.
+    /// Sends batches from segments for partitions whose follower is catching up, for as long as the connection lasts.
     pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
             link.behind.any().await;
             link.room(PIECE_BYTES).await;
             let Some(id) = link.behind.pop() else { continue };
             if let Err(why) = self.send_piece(link, id).await {
-                tracing::error!(partition = %id, follower = link.broker, "a follower cannot catch up: {why}");
+                tracing::error!(partition = %id, follower = link.broker, "failed to read the log for a follower that is catching up; will retry: {why}");
                 self.with_replica(id, |it, _| it.replica.rest(link.broker, self.context.io.now() + READ_RETRY));
             }
             self.context.io.yield_now().await;
@@ -169,10 +175,10 @@ impl Shard {
         let now = self.context.io.now();
         let Some((offsets, throttles)) = self.to_send(link, id) else { return Ok(()) };
         let (log, epoch) =
-            self.context.partitions.borrow().get(&id).map(|it| (it.log.clone(), it.leads_in())).expect("it leads");
+            self.context.partitions.borrow().get(&id).map(|it| (it.log.clone(), it.leads_in())).expect("a partition with batches to send must exist");
         let end = offsets.end.min(log.borrow().durable_end_offset());
         let limits = self.limits(link, throttles);
-        // The next tick looks at it again.
+        // Not durable yet, or throttled. The next tick queues the partition again.
         if end <= offsets.start
             || limits.iter().any(|(limiter, rate)| now < limiter.get().ready_at_capped(*rate, LONGEST_THROTTLE))
         {
@@ -186,7 +192,7 @@ impl Shard {
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
             return Ok(());
         }
-        let damaged = || io::Error::other(format!("the records at {} are damaged", offsets.start));
+        let damaged = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
         let Found::Batches(chunks) = found? else { return Err(damaged()) };
         let mut appends = Vec::new();
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
@@ -198,7 +204,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Of each throttle: what it has let pass last, and this link's part of its rate, in bytes a second.
+    /// Returns each applicable throttle's state and this link's share of its rate, in bytes per second.
     fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
         let image = self.context.image();
         let rate = |broker, name, links: usize| {
@@ -218,7 +224,7 @@ impl Shard {
         throttles.of_leader.then(of_leader).into_iter().chain(throttles.of_follower.then(of_follower)).collect()
     }
 
-    /// Takes what a follower says.
+    /// Handles a follower's response to an append.
     pub(super) fn take_answer(&self, link: &Link, from: Process, id: PartitionId, answer: &Answer) {
         let patience = self.cluster().patience;
         self.with_replica(id, |it, log| {

@@ -1,9 +1,10 @@
-//! Connections between this shard and those of other brokers.
+//! Connections between this shard and the shards of other brokers.
 //!
-//! A shard opens one, a [`Link`], to each shard that it has something for: appends as a leader, or a question. At the other end that is
-//! an [`Upstream`], by which answers go back. Where brokers have equally many cores, each shard has one link to each broker. A core
-//! that is slow holds up its own connections alone, by TCP's window. The invariant: nothing of a connection is taken once a newer one
-//! between the same two shards is there.
+//! A shard opens a [`Link`] to each remote shard to which it sends appends (as a leader) or inter-broker requests. The
+//! accepting end is a [`LeaderLink`], which carries the responses back. If all brokers have the same core count, each
+//! shard has one link per broker. A slow core applies TCP backpressure to its own connections only.
+//!
+//! Invariant: once a newer connection exists between two shards, nothing more is accepted from the older one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,22 +33,22 @@ use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::PeerStats;
 
-/// Answers wait, and no more appends are read, while so many bytes do that the leader has not taken.
+/// A follower stops reading appends and sending keep-alives while this many bytes of its responses are unsent.
 const UNSENT_ANSWER_BYTES: usize = 1 << 20;
-/// A broker that is not reached for so long is named in the log, and again after the longer time.
+/// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
 const UNREACHED: Duration = Duration::from_secs(10);
 const WARNING_PAUSE: Duration = Duration::from_mins(1);
 
-/// The body of a frame between shards.
+/// The body of a message between shards of different brokers.
 pub(super) enum Frame {
     Replication(Message),
-    /// With a number that its verdict repeats.
+    /// An inter-broker request, with a correlation id that the response echoes.
     Question(u64, Question),
     Verdict(u64, Option<Verdict>),
 }
 variants!(Frame { 1 => Replication(message), 2 => Question(number, question), 3 => Verdict(number, verdict) });
 
-/// Partitions that wait for something, each once, in the order of their coming.
+/// FIFO queue of partitions, without duplicates.
 #[derive(Default)]
 pub(super) struct Turns {
     order: RefCell<VecDeque<PartitionId>>,
@@ -72,28 +73,29 @@ impl Turns {
     }
 }
 
-/// To a shard of another broker.
+/// An outgoing connection to a shard of another broker. Reconnects automatically.
 pub(super) struct Link {
     pub broker: i32,
     shard: usize,
-    /// `None` once there is no such shard any more.
+    /// The broker to connect to. `None` once the remote shard no longer exists.
     target: RefCell<Option<Target>>,
     retargeted: Bell,
     is_up: Cell<bool>,
     pub outbox: Outbox,
-    /// Of those who wait for room in it.
+    /// Orders the tasks that wait for capacity in the outbox.
     senders: Line,
     pub stats: Arc<PeerStats>,
-    /// Leaders that may have something to send: from memory, and from segments.
+    /// Leader partitions that may have something to send from memory. The next field holds those that must read from
+    /// segments.
     pub due: Turns,
     pub behind: Turns,
-    /// For replicas that their own broker throttles.
+    /// Rate limiter for the remote broker's `follower.replication.throttled.rate`.
     pub throttled: Cell<RateLimiter>,
     asked: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_number: Cell<u64>,
 }
 
-/// A broker's registered process.
+/// The registered incarnation, address and shard count of a remote broker.
 #[derive(Clone, PartialEq, Eq)]
 struct Target {
     incarnation: Uuid,
@@ -113,14 +115,14 @@ impl Link {
         self.target.borrow().as_ref().map(|target| Process { broker: self.broker, incarnation: target.incarnation })
     }
 
-    /// Completes when fewer than `bytes` wait for the connection. Senders take turns: producers who keep it full would else let nobody
-    /// catch up.
+    /// Waits until fewer than `bytes` are queued for sending. Waiters are served in FIFO order, so that new produce
+    /// traffic cannot starve followers that are catching up.
     pub(super) async fn room(&self, bytes: usize) {
         let _turn = self.senders.turn().await;
         self.outbox.below(bytes).await;
     }
 
-    /// While there is no connection nothing is noted: a new one begins with all partitions.
+    /// Queues a partition for sending. Does nothing while disconnected, because a new connection probes all partitions.
     pub(super) fn note_due(&self, id: PartitionId) {
         if self.is_up.get() {
             self.due.push(id);
@@ -128,12 +130,13 @@ impl Link {
     }
 }
 
-/// From a shard of another broker.
+/// An incoming connection from a shard of another broker, which sends appends and inter-broker requests.
 pub(super) struct Upstream {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
-    /// Until then its appends do not wait for room: one has in vain, and all that comes behind them would wait too.
+    /// Until this time, appends that find no space are rejected instead of waiting. Set after a wait times out, because
+    /// a waiting append blocks the whole connection.
     pub hurries_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
@@ -146,7 +149,8 @@ impl Upstream {
         self.from.node_id
     }
 
-    /// That leaves with all others of this turn, if the connection lives.
+    /// Queues a response, to be sent in one frame with any others queued before the next yield. Dropped if the
+    /// connection is closed.
     pub(super) fn answer(&self, id: PartitionId, answer: Answer) {
         if !self.is_replaced.get() {
             self.answers.borrow_mut().push((id, answer));
@@ -161,7 +165,7 @@ impl Upstream {
 }
 
 impl Cluster {
-    /// Tells a former leader that it is none.
+    /// Notifies the `former` leader of a partition that a newer leader epoch exists.
     pub(super) fn fence(&self, former: i32, id: PartitionId, answer: Answer) {
         let upstreams = self.upstreams.borrow();
         let mut of_former = upstreams.range((former, 0)..=(former, usize::MAX)).map(|(_, upstream)| upstream);
@@ -172,9 +176,10 @@ impl Cluster {
     }
 }
 
-/// The side that opens.
+/// Outgoing connections.
 impl Shard {
-    /// The link to the shard of that broker which has the partition; `None` if the broker is not registered.
+    /// Returns the link to the shard of `broker` that owns the partition, creating it if needed. Returns `None` if the
+    /// broker is not registered.
     pub(super) fn link_for(self: &Rc<Shard>, image: &MetadataImage, broker: i32, id: PartitionId) -> Option<Rc<Link>> {
         let known = image.brokers.get(&broker)?;
         let (shard, mut links) = (owner(id, known.shards as usize), self.cluster().links.borrow_mut());
@@ -201,8 +206,8 @@ impl Shard {
         Some(link)
     }
 
-    /// Has the links lead to the processes that the image names. One with questions to a fenced broker begins anew: that may live
-    /// and never answer, and others lead by now.
+    /// Points all links at the broker incarnations in `image`. A link with outstanding requests to a fenced broker is
+    /// reconnected, which fails them: that broker may never respond, and its partitions have new leaders.
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
@@ -214,7 +219,8 @@ impl Shard {
         });
     }
 
-    /// See [`crate::node::Core::is_isolated`].
+    /// Returns true if this shard has lost contact with the controller and with all its peers; see
+    /// [`crate::node::Core::is_isolated`].
     pub(crate) fn is_isolated(&self) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
         let (contacts, links) = (cluster.presence.contacts.borrow(), cluster.links.borrow());
@@ -225,34 +231,37 @@ impl Shard {
             && cluster.upstreams.borrow().is_empty()
     }
 
-    /// See [`crate::node::Core::after_failover`].
+    /// Returns true if a leader change is likely soon, because contact with a broker or the controller is being lost;
+    /// see [`crate::node::Core::after_failover`].
     pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
         let mut lost = cluster.lost.borrow_mut();
         lost.retain(|broker, (incarnation, at)| {
             now.since(*at) < within && image.incarnation(*broker) == Some(*incarnation) && !image.is_fenced(*broker)
         });
-        // The controller counts from a heartbeat, which has left up to one interval before or after the last keep-alive.
+        // The controller measures the lease from the broker's last heartbeat, which may be up to one interval before or
+        // after its last keep-alive.
         let margin = (within + cluster.timing.heartbeat).min(cluster.timing.lease / 3);
         let is_losing = |process: Process| {
             !image.is_fenced(process.broker) && cluster.presence.contacts.borrow().is_losing(now, process, margin)
         };
-        // One that wakes from a pause has the news in its sockets.
+        // A broker that resumes after a pause may have newer metadata waiting unread in its sockets.
         let may_be_behind = !cluster.presence.contacts.borrow().has_controller(now);
         may_be_behind
             || !lost.is_empty()
             || cluster.links.borrow().values().filter_map(|link| link.process()).any(is_losing)
     }
 
-    /// The broker that leads a partition, and its shard that has it: partitions with the same can be asked for together.
+    /// Returns the broker id and shard index of a partition's leader. Partitions with the same result can share one
+    /// request.
     pub(in crate::shard) fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
         let leader = image.partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
         let other = image.brokers.get(&leader).filter(|broker| broker.id != self.context.settings.node_id);
         (leader, owner(id, other.map_or(self.context.shards, |broker| broker.shards as usize)))
     }
 
-    /// Asks the shard that leads a partition, on whichever broker. There is no reply if none does, or if the connection ends: what was
-    /// asked may have been done all the same.
+    /// Sends a request to the shard that leads a partition, on this or another broker. The receiver yields no reply if
+    /// there is no leader or the connection is lost; the request may still have been executed.
     pub(crate) fn ask_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         let leader = self.context.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
         match self.cluster.is_none() || leader == self.context.settings.node_id {
@@ -261,7 +270,7 @@ impl Shard {
         }
     }
 
-    /// Asks the shard of another broker that a partition belongs to.
+    /// Sends a request to the shard of another broker that owns partition `id`.
     pub(in crate::shard) fn ask_broker(
         self: &Rc<Shard>,
         broker: i32,
@@ -287,7 +296,7 @@ impl Shard {
                 Ok(())
             };
             let ended = or(retargeted(), self.use_link(&link, &target)).await;
-            tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "a link has ended");
+            tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "outgoing replication connection closed");
             if link.is_up.replace(false) {
                 self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.context.io.now()));
             }
@@ -303,7 +312,8 @@ impl Shard {
                 next_warning = self.context.io.now() + WARNING_PAUSE;
                 let (broker, address) = (link.broker, &target.address);
                 tracing::warn!(
-                    "broker {broker} counts as alive, and is not reached at {address} ({error}): see its --cluster-advertise"
+                    "cannot reach broker {broker} at {address} ({error}) although the controller considers \
+                     it alive; check that broker's --cluster-advertise"
                 );
             }
             link.outbox.clear();
@@ -331,7 +341,8 @@ impl Shard {
         or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await
     }
 
-    /// What was under way on the last connection may be lost.
+    /// Marks the link as connected and probes the follower's position for each partition on it, because appends in
+    /// flight on the previous connection may have been lost.
     async fn probe_all(&self, link: &Rc<Link>) {
         assert!(!link.is_up.get(), "a link must have at most one connection");
         link.is_up.set(true);
@@ -374,9 +385,9 @@ impl Shard {
     }
 }
 
-/// The side that is opened.
+/// Incoming connections.
 impl Shard {
-    /// Serves a connection that a shard of another broker has opened, until it ends.
+    /// Serves a connection opened by a shard of another broker until it closes.
     pub(crate) async fn serve_upstream(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
         let (cluster, stream, key) = (self.cluster(), Closing(stream), (from.node_id, route.from as usize));
         let (hurries_until, is_replaced, outbox, answers, bell) = Default::default();
@@ -385,7 +396,7 @@ impl Shard {
         cluster.upstreams.borrow_mut().insert(key, upstream.clone()).into_iter().for_each(|older| older.end());
         let write = upstream.outbox.write_to(&self.context.io, &stream.0, || cluster.own);
         let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;
-        tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "a connection of another broker has ended");
+        tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "incoming replication connection closed");
         if !upstream.is_replaced.get() {
             cluster.lost.borrow_mut().insert(from.node_id, (from.incarnation, self.context.io.now()));
         }
@@ -393,7 +404,8 @@ impl Shard {
         cluster.upstreams.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &upstream));
     }
 
-    /// With a keep-alive now and then, behind all fences that are known by then.
+    /// Sends queued responses and periodic keep-alives. Responses are flushed before each keep-alive, so that a
+    /// keep-alive never overtakes a fencing response.
     async fn send_answers(&self, upstream: &Upstream) -> io::Result<()> {
         let (cluster, push) =
             (self.cluster(), |message| upstream.outbox.push(self.cluster().own, &Frame::Replication(message)));
@@ -453,10 +465,10 @@ impl Shard {
 }
 
 fn wrong_way() -> io::Error {
-    io::Error::other("a message has come the wrong way")
+    io::Error::other("received a replication message that is only valid in the opposite direction")
 }
 
-/// A connection that ends with its task, also while the kernel still reads it.
+/// Shuts the socket down on drop, so that the connection closes even if the kernel still has a read pending on it.
 struct Closing(Stream);
 
 impl Drop for Closing {

@@ -1,7 +1,10 @@
-//! A follower's log that cannot go on as it is: it is cut, emptied, or given its leader's bounds first.
+//! Prepares a follower's log that cannot accept the leader's next append: truncates it, empties it, or adopts the
+//! leader's compaction offsets.
 //!
-//! That waits for the disk, and so has a task of its own, while the leader is told to try again. The invariant: meanwhile the replica
-//! takes neither appends nor metadata, and so cannot begin to lead with a log that is about to change.
+//! These operations wait for the disk, so they run in a separate task while the leader is asked to retry.
+//!
+//! Invariant: the replica accepts neither appends nor metadata updates in the meantime, so it cannot become leader with
+//! a log that is about to change.
 
 use std::io;
 use std::rc::Rc;
@@ -17,13 +20,13 @@ use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::metadata::MetadataDelta;
 use crate::shard::Shard;
 
-/// A log that could not be mended is left alone for so long.
+/// Delay before a failed truncation or reset of a follower's log may be retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What is to be done.
+/// A change that a follower must make to its log before it can continue replicating.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Mending {
-    /// If that cannot be and the log may be given up, it is emptied, and goes on at `or_anew`.
+    /// Truncate the log to `at`. If that fails and the log may be discarded, empty it and restart at `fallback_start`.
     Cut {
         at: i64,
         or_anew: i64,
@@ -34,7 +37,7 @@ pub(super) enum Mending {
 
 impl Shard {
     pub(super) fn begin_to_mend(self: &Rc<Shard>, id: PartitionId, it: &mut Replicated, mending: Mending) {
-        assert!(!it.is_being_mended && !it.replica.leads(), "{id}: a follower is mended, once at a time");
+        assert!(!it.is_being_mended && !it.replica.leads(), "{id}: only a follower's log may be reset, and by one task at a time");
         it.is_being_mended = true;
         let (shard, may_give_up) = (self.clone(), it.replica.may_give_up_log());
         self.context.io.spawn(Class::Replication, async move {
@@ -42,10 +45,11 @@ impl Shard {
                 return;
             };
             if let Err(error) = shard.mend(&log, mending, may_give_up).await {
-                tracing::error!(partition = %id, "this replica cannot follow its leader ({mending:?}): {error}");
+                tracing::error!(partition = %id, "failed to align the follower's log with its leader ({mending:?}); replication of this \
+                     partition will be retried: {error}");
                 shard.context.io.sleep(RETRY).await;
             }
-            // An image that is being applied may have passed it.
+            // An image being applied may already have skipped this partition, so wait for it and then update the role.
             shard.applies.idle().await;
             shard.with_replica(id, |it, _| it.is_being_mended = false);
             shard.take_role(&shard.context.image(), id);
@@ -88,10 +92,10 @@ impl Shard {
         let emptied = truncation::empty(&self.truncator.means_of_cut(id), log, start).await;
         drop(guard);
         if emptied.as_ref().is_err_and(|error| DiskFault::of(error) == DiskFault::Flush) {
-            self.context.failure.set("a flush failed while a log was emptied".to_owned());
+            self.context.failure.set("a flush failed while a follower's log was being emptied".to_owned());
         }
         emptied?;
-        tracing::info!(partition = %id, start, "this replica has given up its log");
+        tracing::info!(partition = %id, start, "discarded this replica's log; it now begins empty at the given offset");
         if let Some(it) =
             self.context.partitions.borrow_mut().get_mut(&id).and_then(|partition| partition.replicated.as_mut())
         {

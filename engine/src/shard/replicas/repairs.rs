@@ -1,6 +1,7 @@
-//! Damage that a read or the scrub has met is repaired from another replica, while who has met it waits.
+//! Repairs corruption found by a read or by the scrub with data from another replica, while the reader waits.
 //!
-//! One run at a time, whoever leads: [`crate::log::maintenance::repair`] knows the right bytes.
+//! Checksum ranges are repaired one at a time. Any replica can be the source, leader or not, because
+//! [`crate::log::repair`] verifies the bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -24,13 +25,14 @@ use crate::shard::message::{Reply, Request, RunOf};
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// How long one replica is given to send a run.
+/// How long to wait for one replica to send a checksum range.
 const COPY_PATIENCE: Duration = Duration::from_secs(1);
-/// And how long a reader waits for a repair.
+/// Maximum time that a reader waits for a repair.
 const READER_PATIENCE: Duration = Duration::from_secs(10);
-/// Who cannot pass over damage by itself waits so long for others to come back: what it gives up then is given up for good.
+/// How long an internal reader (a coordinator or share partition) waits for other replicas to return and repair a
+/// corrupt range. After that it skips the range permanently.
 pub(in crate::shard) const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
-/// More places than these do not wait: a disk that has so many is to be replaced.
+/// Maximum number of queued repairs. A disk with more corrupt ranges than this should be replaced.
 const MOST_WAITING: usize = 1_000;
 
 /// Repairs corrupt ranges with data from other replicas, and serves such data to them. Idle on a single node.
@@ -38,9 +40,9 @@ pub(crate) struct Repairs {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     router: Upcall<dyn RequestRouter>,
-    /// Offsets at which damage was met.
+    /// The partitions and offsets at which corruption is waiting to be repaired.
     wanted: RefCell<BTreeSet<(PartitionId, i64)>>,
-    /// Rings when one comes or goes.
+    /// Notified when a repair is queued or finished.
     bell: Bell,
 }
 
@@ -55,7 +57,8 @@ impl Repairs {
         }
     }
 
-    /// Completes when it has been tried to repair the run that holds `offset`.
+    /// Queues a repair of the checksum range that contains `offset`, and waits until it has been attempted or the wait
+    /// times out.
     pub(in crate::shard) async fn have_repaired(&self, id: PartitionId, offset: i64) {
         let Repairs { wanted, bell, .. } = self;
         if wanted.borrow().len() < MOST_WAITING && wanted.borrow_mut().insert((id, offset)) {
@@ -65,7 +68,8 @@ impl Repairs {
         or(tried, self.context.io.sleep(READER_PATIENCE)).await;
     }
 
-    /// For ever. The places are taken in a circle: readers come back to one that cannot be repaired.
+    /// Task that performs queued repairs. Works round-robin, because readers keep requeuing a range that cannot be
+    /// repaired. Never returns.
     pub(in crate::shard) async fn keep_repairing(self: Rc<Self>) {
         let (Repairs { wanted, bell, .. }, mut last) = (&*self, None);
         loop {
@@ -77,9 +81,9 @@ impl Repairs {
             match self.repair(id, offset).await {
                 Ok(()) => {}
                 Err(error) if DiskFault::of(&error) == DiskFault::Flush => {
-                    self.context.failure.set("a flush failed while a segment was repaired".to_owned());
+                    self.context.failure.set("a flush failed while a segment was being repaired".to_owned());
                 }
-                Err(error) => tracing::error!(partition = %id, offset, "damage cannot be repaired: {error}"),
+                Err(error) => tracing::error!(partition = %id, offset, "failed to repair corrupt records: {error}"),
             }
             wanted.borrow_mut().remove(&(id, offset));
             last = Some((id, offset));
@@ -88,17 +92,17 @@ impl Repairs {
     }
 
     async fn repair(&self, id: PartitionId, offset: i64) -> io::Result<()> {
-        // Also one that is being mended: its cut may wait for this.
+        // Repair a log even while it is being reset: its truncation may be waiting for this repair.
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
         let Some(log) = log.filter(|_| !self.context.is_over()) else { return Ok(()) };
         let mut last = None;
-        // A hole is filled from its beginning, a part at a time.
+        // A missing range is filled from its start, one piece per iteration.
         loop {
             match repair::examine(&self.context.io, &self.store.opened, &log, offset).await? {
                 Finding::Whole => return Ok(()),
-                Finding::Unknown => return Err(io::Error::other("no index says what was there")),
+                Finding::Unknown => return Err(io::Error::other("no index entry describes the corrupt range")),
                 Finding::Damaged(extent) if last.as_ref() == Some(&extent) => {
-                    return Err(io::Error::other("what was written there is damaged again"));
+                    return Err(io::Error::other("the range is still corrupt after being rewritten"));
                 }
                 Finding::Damaged(extent) => self.rewrite_from_others(&log, last.insert(extent)).await?,
             }
@@ -117,12 +121,12 @@ impl Repairs {
             if repair::rewrite(&self.context.io, (&self.store.opened, &self.store.places), log, offsets.start, &bytes)
                 .await?
             {
-                tracing::warn!(partition = %id, ?offsets, from = broker, "damaged records are repaired");
+                tracing::warn!(partition = %id, ?offsets, from = broker, "repaired corrupt records from another replica");
                 self.context.io.stats().replication.repaired_runs.add(1);
                 return Ok(());
             }
         }
-        Err(io::Error::other("no replica within reach has the same bytes"))
+        Err(io::Error::other("no reachable replica has an identical copy of the range"))
     }
 
     async fn copy_from(&self, broker: i32, id: PartitionId, extent: &Extent) -> Option<Vec<u8>> {
@@ -145,7 +149,8 @@ impl Repairs {
         partition.replicated.as_ref().filter(|it| it.is_held && !it.is_being_mended).map(|_| partition.log.clone())
     }
 
-    /// What this replica has of another's run. Its own damage there is not repaired first: the two would wait for each other.
+    /// Reads the batches that another replica needs for a repair. Local corruption in that range is not repaired first,
+    /// because the two replicas would wait for each other.
     pub(in crate::shard) async fn copy_run(&self, RunOf { id, base_offset, end_offset, bytes }: RunOf) -> Vec<Bytes> {
         let (mut chunks, mut next, mut left) = (Vec::new(), base_offset, bytes as usize);
         while left > 0

@@ -1,7 +1,7 @@
-//! Those requests to a shard that may come from another broker, and their replies, as they travel.
+//! Wire format of the shard requests that one broker may send to another, and of their responses.
 //!
-//! They are what Kafka's brokers ask each other by WriteTxnMarkers, AddPartitionsToTxn and the APIs of share groups' state; and for a
-//! run to repair one's own with.
+//! They correspond to Kafka's inter-broker WriteTxnMarkers, AddPartitionsToTxn and share group state APIs, plus a
+//! request for batches with which to repair a corrupt range.
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
 use crate::shard::message::{EndTransactionMarker, MarkerPart, Reply, Request, RunOf, SharesOf};
 
-/// See the module.
+/// The subset of shard requests that can be sent to another broker.
 pub(super) enum Question {
     WriteMarkers(Vec<MarkerPart>),
     AddPartitions {
@@ -42,7 +42,7 @@ variants!(Question {
     5 => CopyRun(run),
 });
 
-/// The reply to one.
+/// The response to an `RpcRequest`.
 pub(super) enum Verdict {
     WriteMarkers(Vec<ErrorCode>),
     Partitions(Vec<(String, i32, ErrorCode)>),
@@ -61,8 +61,10 @@ variants!(Verdict {
 });
 
 impl Question {
+    /// Converts a shard request to its wire form.
+    ///
     /// # Panics
-    /// If no other broker is asked that.
+    /// If this kind of request is never sent between brokers.
     pub(super) fn of(request: Request) -> Question {
         match request {
             Request::WriteMarkers(parts) => Question::WriteMarkers(parts),
@@ -79,11 +81,12 @@ impl Question {
             Request::Coordinate(at, coordinator::Request::Share(request)) => Question::ShareState(at, request),
             Request::ShareForget(of) => Question::ShareForget(of),
             Request::CopyRun(run) => Question::CopyRun(run),
-            other => unreachable!("no other broker is asked {other:?}"),
+            other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
     }
 
-    /// `None` if it is too early: a coordinator would take a partition that its image lacks for deleted, and write it no marker.
+    /// Converts to a shard request. Returns `None` if it adds a partition to a transaction that `image` does not
+    /// contain yet: the coordinator would consider that partition deleted and write no marker to it.
     pub(super) fn into_request(self, image: &MetadataImage) -> Option<Request> {
         Some(match self {
             Question::WriteMarkers(parts) => Request::WriteMarkers(parts),
@@ -118,7 +121,7 @@ impl Verdict {
             Reply::Coordinate(coordinator::Reply::Refused(error)) => Verdict::Refused(error),
             Reply::ShareForget => Verdict::ShareForget,
             Reply::CopyRun(chunks) => Verdict::CopyRun(chunks),
-            other => unreachable!("no question has the reply {other:?}"),
+            other => unreachable!("not a reply to an inter-broker request: {other:?}"),
         }
     }
 
@@ -155,4 +158,4 @@ fields!(ShareRead { state_epoch, start_offset, batches });
 fields!(ShareSummary { state_epoch, leader_epoch, start_offset });
 fields!(ReadBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(WrittenBatch { first_offset, last_offset, delivery_state, delivery_count });
-sent_as!(ShareRefusal: ErrorCode, |refusal| refusal.0, |error| Some(ShareRefusal(error, "The share coordinator has refused it.")));
+sent_as!(ShareRefusal: ErrorCode, |refusal| refusal.0, |error| Some(ShareRefusal(error, "The share coordinator rejected the request.")));

@@ -1,4 +1,5 @@
-//! Which replicas are throttled, by the two lists of their topic (KIP-73).
+//! Determines which replicas are throttled, from the topic configs `leader.replication.throttled.replicas` and
+//! `follower.replication.throttled.replicas` (KIP-73).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -6,14 +7,15 @@ use std::sync::{Arc, Weak};
 use crate::metadata::configs::list;
 use crate::metadata::image::Topic;
 
-/// Whose rates a follower that is not in sync is held to.
+/// Which throttle rates apply to an out-of-sync follower: the leader's, the follower's, or both.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Throttles {
     pub of_leader: bool,
     pub of_follower: bool,
 }
 
-/// The lists of the topic that was asked about last. They name thousands of replicas, and its partitions ask one after the other.
+/// Caches the parsed throttle lists of the most recently queried topic. The lists can have thousands of entries, and a
+/// topic's partitions are queried consecutively.
 #[derive(Default)]
 pub(super) struct ThrottledReplicas {
     topic: Weak<Topic>,

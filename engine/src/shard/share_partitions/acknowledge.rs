@@ -1,4 +1,4 @@
-//! Taking back: what members acknowledge or leave, and its way to the share coordinator.
+//! Applies share group acknowledgements and releases, and persists them through the share coordinator.
 
 use std::rc::Rc;
 
@@ -13,17 +13,18 @@ use crate::sharing::partition::{Refusal, Write};
 const NOT_HOSTED: ShareRefused =
     ShareRefused(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");
 const NOT_LEADER: ShareRefused =
-    ShareRefused(ErrorCode::NotLeaderOrFollower, "The share partition has been given up since.");
+    ShareRefused(ErrorCode::NotLeaderOrFollower, "The share partition was unloaded while the request was in progress.");
 const NOT_LOADED: ShareRefused =
-    ShareRefused(ErrorCode::InvalidRecordState, "The share partition is not loaded: nothing of it is acquired.");
+    ShareRefused(ErrorCode::InvalidRecordState, "The share partition is not loaded, so none of its records are acquired.");
 const NOT_AVAILABLE: ShareRefused =
     ShareRefused(ErrorCode::CoordinatorNotAvailable, "The share coordinator is not available.");
 
-/// What a request changes of a share partition: the load that it is of, and what is to be written, if anything.
+/// A request's effect on one share partition: the load id and the state to persist, `None` if nothing changed, or an
+/// error.
 type Change = (PartitionId, Result<Option<(u64, Write)>, ShareRefused>);
 
 impl Shares {
-    /// Takes a member's acknowledgements; answers when they are on stable storage.
+    /// Applies a member's acknowledgements and waits until they are on stable storage.
     pub(in crate::shard) async fn acknowledge_shares(
         self: &Rc<Self>,
         taken: ShareAcknowledge,
@@ -43,7 +44,8 @@ impl Shares {
         self.persist_all(&taken.group, changes).await
     }
 
-    /// What a member has of share partitions is free again; answers when that is on stable storage.
+    /// Releases the records that a member holds in the given share partitions, and waits until that is on stable
+    /// storage.
     pub(in crate::shard) async fn release_shares(
         self: &Rc<Self>,
         member: &str,
@@ -64,12 +66,12 @@ impl Shares {
         self.persist_all(&of.group, changes).await
     }
 
-    /// Share partitions whose recorded state was changed by others are loaded anew.
+    /// Unloads share partitions whose persisted state was changed elsewhere, so that they are reloaded on next use.
     pub(in crate::shard) fn forget_shares(&self, of: &SharesOf) {
         of.ids.iter().for_each(|id| self.forget_one(*id, &of.group));
     }
 
-    /// Writes changes, all at once; gives what became of each.
+    /// Persists all `changes` concurrently and returns their results in order.
     async fn persist_all(self: &Rc<Self>, group: &str, changes: Vec<Change>) -> Vec<Result<(), ShareRefused>> {
         let start = |(id, change): Change| {
             change.map(|write| write.map(|(load, write)| self.start_persisting(id, group.to_owned(), load, write)))
@@ -108,7 +110,7 @@ impl Shares {
         load: u64,
         write: Write,
     ) -> Result<(), ShareRefused> {
-        // Else it could be written in a later epoch of this leader than it was decided in.
+        // After a reload, the change could be written under a later leader epoch than the one in which it was made.
         if self.with(id, &group, |entry| entry.load) != Some(load) {
             return Err(NOT_LEADER);
         }
@@ -122,10 +124,10 @@ impl Shares {
         };
         let result = match self.ask_share_coordinator(id, &group, action).await {
             Ok(ShareReply::Done(result)) => result.map_err(|ShareRefusal(error, why)| ShareRefused(error, why)),
-            Ok(other) => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+            Ok(other) => unreachable!("unexpected share coordinator reply to a write: {other:?}"),
             Err(error) => Err(ShareRefused(error, NOT_AVAILABLE.1)),
         };
-        tracing::debug!(partition = %id, group, leader_epoch, ?write, ?result, "a change of a share partition");
+        tracing::debug!(partition = %id, group, leader_epoch, ?write, ?result, "share partition state write finished");
         let ended = self.with(id, &group, |entry| {
             let State::Active(machine) = &mut entry.state else { return false };
             if entry.load != load {
@@ -141,7 +143,7 @@ impl Shares {
             true
         });
         let Err(ShareRefused(error, why)) = result else { return Ok(()) };
-        tracing::warn!(partition = %id, group, error = error.name(), "a change of a share partition is not recorded");
+        tracing::warn!(partition = %id, group, error = error.name(), "failed to persist share partition state; the affected records may be delivered again");
         let is_over = matches!(
             error,
             ErrorCode::FencedLeaderEpoch | ErrorCode::FencedStateEpoch | ErrorCode::UnknownTopicOrPartition

@@ -1,4 +1,4 @@
-//! Giving out: what members get of share partitions, and who waits for it.
+//! Acquires records for share group members, and lets their fetches wait for records to become available.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,11 +14,12 @@ use crate::shard::purgatory::PendingAwait;
 use crate::shard::replicas::repairs::REPAIR_PATIENCE;
 use crate::sharing::partition::{Fetched, Rules, Span};
 
-/// So often a share partition is read for one request, where what is next cannot be.
+/// Maximum reads of one share partition per request, when the next offsets turn out to be deleted or corrupt.
 const READS_AT_ONCE: usize = 16;
 
 impl Shares {
-    /// Gives a member what is there of share partitions, in order, without waiting.
+    /// Acquires the available records of the requested share partitions for a member, in request order, without waiting
+    /// for more.
     pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, wanted: ShareAcquire) -> Vec<ShareAcquired> {
         let group = self.share_rules(&wanted.group);
         let pace = Pace::new(&self.context.io);
@@ -58,7 +59,7 @@ impl Shares {
         self.with_active(id, group, |machine| machine.can_acquire(rules)).unwrap_or(false)
     }
 
-    /// Reads from where the next record to give out is. `None` if there is to be none now.
+    /// Reads the log from the share partition's next fetch offset. Returns `None` if nothing can be acquired now.
     async fn read_share(
         self: &Rc<Self>,
         id: PartitionId,
@@ -67,7 +68,7 @@ impl Shares {
         max_bytes: usize,
         at_least_one: bool,
     ) -> Result<Option<Found>, ErrorCode> {
-        // Again when the log begins later than was known, or is damaged there.
+        // Retry after skipping offsets that were deleted or are corrupt.
         for _ in 0..READS_AT_ONCE {
             let Some((load, offset)) = self.share_offset(id, group, &rules.rules)? else { return Ok(None) };
             let from = ReadFrom::new(id, offset, max_bytes);
@@ -85,19 +86,19 @@ impl Shares {
                         .get(&id)
                         .map(|partition| partition.log.borrow().log_start_offset());
                     let Some(start) = start.filter(|start| *start > offset) else {
-                        // What is wanted is still to come.
+                        // The offset is beyond the log end, so there is nothing to read yet.
                         return Ok(Some(Found { load, offset, ..Found::default() }));
                     };
                     self.with_active(id, group, |machine| machine.log_start_moved(start));
                 }
                 ErrorCode::CorruptMessage if self.may_be_repaired(id, group, offset) => return Ok(None),
-                // Its members cannot pass over it by themselves, as other consumers can.
+                // Skip the corrupt range: unlike other consumers, share group members cannot seek past it.
                 ErrorCode::CorruptMessage => {
                     let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
                     let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
                     let end = self.fetcher.end_of_damage(&log, offset).await;
                     let end = end.map_err(|_| ErrorCode::KafkaStorageError)?;
-                    tracing::error!(partition = %id, group, offset, end, "damaged records are not given to a share group");
+                    tracing::error!(partition = %id, group, offset, end, "skipping corrupt records; they will not be delivered to this share group");
                     self.with_active(id, group, |machine| machine.skip(offset, end));
                 }
                 error => return Err(error),
@@ -106,7 +107,7 @@ impl Shares {
         Ok(None)
     }
 
-    /// Whether the damage that the group meets there is still worth waiting for another replica.
+    /// Returns true if the group should keep waiting for another replica to repair the corruption at `offset`.
     fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
         let now = self.context.io.now();
         let since = self.with(id, group, |entry| {
@@ -116,7 +117,8 @@ impl Shares {
         self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_PATIENCE)
     }
 
-    /// Which load has the share partition, and where to read; loads the share partition if nobody has asked for it yet.
+    /// Returns the share partition's load id and next fetch offset, or `None` if nothing can be acquired now. Starts
+    /// loading the share partition on first use.
     fn share_offset(
         self: &Rc<Self>,
         id: PartitionId,
@@ -174,7 +176,7 @@ impl Shares {
         };
         let now_ms = self.context.io.now().next_ms();
         let acquired = self.with(id, &wanted.group, |entry| match &mut entry.state {
-            // What was read for an earlier load may be far from where this one begins.
+            // Ignore a read made before a reload: the start offset may be very different now.
             State::Active(machine) if entry.load == found.load => {
                 Some((machine.acquire(now_ms, &wanted.member, rules, &fetched), machine.next_deadline_ms()))
             }
@@ -189,7 +191,7 @@ impl Shares {
         ShareAcquired::Records { records, acquired }
     }
 
-    /// Answers when one of the share partitions may have something to give out, or at the deadline.
+    /// Registers `pending` to complete when one of the share partitions may have records to acquire.
     pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
         let group = self.share_rules(&wait.group);
         let pace = Pace::new(&self.context.io);
@@ -205,7 +207,8 @@ impl Shares {
                     State::Failed(_) => false,
                     State::Active(machine) if machine.can_acquire(&group.rules) => {
                         let next = machine.next_fetch_offset();
-                        // Unless there is something else to give by now it is more that is waited for.
+                        // If the fetch offset is unchanged, wait for records beyond the range that was already found
+                        // too small.
                         let offset = too_few.filter(|(from, _)| *from == next).map_or(next, |(_, to)| to);
                         self.wait_for_offset(*id, offset, group.read_committed, pending)
                     }
@@ -218,7 +221,8 @@ impl Shares {
         }
     }
 
-    /// Waits for something at or above the offset; false if it is there.
+    /// Registers `pending` to wait for a record at or above `offset`. Returns false if one is already visible or the
+    /// partition cannot be read.
     fn wait_for_offset(&self, id: PartitionId, offset: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return false };
@@ -227,13 +231,13 @@ impl Shares {
     }
 }
 
-/// What was read of a share partition's log.
+/// Batches read from a share partition's log, not yet acquired.
 #[derive(Default)]
 struct Found {
-    /// For which load of the share partition.
+    /// Id of the share partition load for which the read was made.
     load: u64,
     offset: i64,
-    /// Whether there is more than was to be read at once.
+    /// True if the size limit ended the read before the visible end of the log.
     has_more: bool,
     records: Vec<Bytes>,
     batches: Vec<Span>,
@@ -263,9 +267,11 @@ fn span(batch: &BatchView<'_>) -> Span {
     Span { first: batch.base_offset(), last: batch.last_offset() }
 }
 
-/// Markers, and the batches that aborted transactions wrote; those are (producer id, first offset).
+/// Returns the offset ranges that must not be delivered: control batches, and batches of the aborted `transactions`,
+/// which are given as (producer id, first offset).
 ///
-/// Kafka gives markers out. librdkafka does not acknowledge one that comes alone, and the partition stands until it has had all its deliveries.
+/// Kafka does deliver control batches. But librdkafka does not acknowledge one that arrives by itself, which stalls the
+/// partition until the delivery count limit is reached.
 fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
     let mut to_come: Vec<(i64, i64)> = transactions.to_vec();
     to_come.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
@@ -287,7 +293,7 @@ fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, 
     found
 }
 
-/// The batches that have offsets of the range.
+/// Returns the parts of `chunks` whose batches overlap `range`.
 fn slice(chunks: Vec<Bytes>, range: Span) -> Vec<Bytes> {
     let mut kept = Vec::with_capacity(chunks.len());
     for chunk in chunks {

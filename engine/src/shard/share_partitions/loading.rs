@@ -1,4 +1,4 @@
-//! Loading: what the share coordinator has recorded, or where a new group begins.
+//! Loads a share partition's state from the share coordinator, and chooses the start offset for a new group.
 
 use std::rc::Rc;
 
@@ -26,8 +26,9 @@ impl Shares {
             let state = match this.loaded_share(id, &group).await {
                 Ok(machine) => State::Active(machine),
                 Err(error) => {
-                    // Any member can have this happen to thousands of partitions, and is told.
-                    tracing::debug!(partition = %id, group, error = error.name(), "a share partition is not loaded");
+                    // Debug level only: any member can cause this for thousands of partitions, and it receives the
+                    // error.
+                    tracing::debug!(partition = %id, group, error = error.name(), "failed to load share partition");
                     State::Failed(told_to_members(error))
                 }
             };
@@ -51,9 +52,9 @@ impl Shares {
         };
         let read = match self.ask_share_coordinator(id, group, || ShareAction::Read { leader_epoch }).await? {
             ShareReply::Read(result) => result.map_err(|refusal| refusal.0)?,
-            other => unreachable!("a coordinator answers what it is asked, not {other:?}"),
+            other => unreachable!("unexpected share coordinator reply to a read: {other:?}"),
         };
-        tracing::debug!(partition = %id, group, leader_epoch, ?read, "a share partition is read");
+        tracing::debug!(partition = %id, group, leader_epoch, ?read, "read share partition state");
         let start = match read.start_offset {
             ..0 => self.first_share_offset(id, group).await?,
             known => known,
@@ -61,7 +62,7 @@ impl Shares {
         Ok(SharePartition::load(read.state_epoch, start, read.start_offset >= 0, &read.batches))
     }
 
-    /// Where a group begins that has no offset (`share.auto.offset.reset`).
+    /// Returns the start offset for a group that has none yet, according to `share.auto.offset.reset`.
     async fn first_share_offset(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<i64, ErrorCode> {
         let image = self.context.image.borrow().clone();
         let settings = image.resource_configs.get(&(ResourceKind::Group, group.to_owned()));
@@ -81,14 +82,14 @@ impl Shares {
         };
         let listed = self.fetcher.list_offset(&part(timestamp)).await;
         match listed.error {
-            // Nothing is as young: what comes next is.
+            // No record is that recent, so start at the end of the log.
             ErrorCode::None if listed.offset < 0 => Ok(self.fetcher.list_offset(&part(-1)).await.offset.max(0)),
             ErrorCode::None => Ok(listed.offset),
             error => Err(error),
         }
     }
 
-    /// Asks the share coordinator of a share partition, again while it says that it will know soon.
+    /// Sends a request to a share partition's coordinator, retrying retriable errors until a timeout.
     pub(super) async fn ask_share_coordinator(
         self: &Rc<Self>,
         id: PartitionId,
@@ -102,7 +103,7 @@ impl Shares {
                 Err(error) if error.retriable() && self.context.io.now() < until => error,
                 result => return result,
             };
-            tracing::debug!(partition = %id, group, error = error.name(), "a share coordinator is asked again");
+            tracing::debug!(partition = %id, group, error = error.name(), "retrying share coordinator request");
             self.context.io.sleep(SHARE_COORDINATOR_RETRY).await;
         }
     }
@@ -125,7 +126,7 @@ impl Shares {
     }
 }
 
-/// The error that members are told when the share coordinator has refused their share partition's leader.
+/// Maps an error from the share coordinator to the error returned to share group members.
 pub(super) fn told_to_members(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress => {

@@ -1,4 +1,5 @@
-//! What a start found above the drained ends, taken over into this start's journal.
+//! Adoption: at startup, records that recovery found beyond the end of a log's segments are copied into the new
+//! journal.
 
 use std::io;
 use std::rc::Rc;
@@ -26,7 +27,8 @@ impl Adopter {
         Adopter { context: context.clone(), store: store.clone() }
     }
 
-    /// Takes over what recovery found above a log's drained end.
+    /// Adopts the batches, truncations and corrupt ranges that recovery found after the drained end offset of partition
+    /// `id`.
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<Piece>) -> io::Result<()> {
         for piece in pieces {
             match piece {
@@ -39,10 +41,11 @@ impl Adopter {
                         .partitions
                         .borrow()
                         .get(&id)
-                        .expect("an adopted log has its partition")
+                        .expect("the partition of an adopted log must exist")
                         .log
                         .clone();
-                    // In another's directory they would be taken for lost, for good.
+                    // Check that the directory belongs to this partition. Otherwise the batches would not be found and
+                    // would be permanently marked as lost.
                     directory::check(&self.context.io, &log).await?;
                     let dir = log.borrow().dir().clone();
                     match extent.read(&self.context.io, &dir, id).await? {
@@ -61,32 +64,34 @@ impl Adopter {
         Ok(())
     }
 
-    /// The journal says that the log was cut below what the checkpoint has of it.
+    /// Replays a journaled truncation to `at`, which lies below the log's checkpointed end offset.
     async fn adopt_cut(&self, id: PartitionId, at: i64) -> io::Result<()> {
-        let log = self.context.partitions.borrow().get(&id).expect("an adopted log has its partition").log.clone();
+        let log = self.context.partitions.borrow().get(&id).expect("the partition of an adopted log must exist").log.clone();
         truncation::end_segments(&self.context.io, &self.store.opened, &log, at).await?;
         self.store.watched.touch(&log, &mut log.borrow_mut());
         Ok(())
     }
 
-    /// Damage counts from the durable end: what comes before it must have become durable.
+    /// Marks the offsets from the log's durable end up to `end` as corrupt. First waits for the records adopted earlier
+    /// to become durable, so that the range excludes them.
     async fn adopt_damage(&self, id: PartitionId, end: i64) {
         self.context.journal.idle_or(&self.context.failure).await;
         self.with_log(id, |log| {
             let range = log.durable_end_offset()..end;
-            tracing::error!(partition = %id, ?range, "records of the journal are lost to damage");
+            tracing::error!(partition = %id, ?range, "the journal is corrupt; this broker has lost the records in this offset range");
             log.mark_damaged(end);
         });
     }
 
-    /// Batch by batch, if they came from a journal with larger files than this one's.
+    /// Appends recovered batches to the journal. They are appended one at a time if together they exceed a journal
+    /// file, which happens when the old journal had larger files.
     async fn adopt_bytes(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
         if bytes.len() <= self.context.largest_batch {
             return self.adopt_whole(id, entry, bytes).await;
         }
         let mut position = 0;
         for batch in batches(bytes) {
-            let batch = batch.expect("recovery hands on whole batches");
+            let batch = batch.expect("recovery must yield only complete batches");
             let (base_offset, end_offset) = (batch.base_offset(), batch.last_offset() + 1);
             let part = bytes.slice(position..position + batch.total_size());
             position += batch.total_size();
@@ -111,7 +116,7 @@ impl Adopter {
 
     pub(in crate::shard) fn with_log(&self, id: PartitionId, act: impl FnOnce(&mut Log)) {
         let partitions = self.context.partitions.borrow();
-        act(&mut partitions.get(&id).expect("an adopted log has its partition").log.borrow_mut());
+        act(&mut partitions.get(&id).expect("the partition of an adopted log must exist").log.borrow_mut());
     }
 
     pub(crate) fn journal_files_made(&self) -> usize {

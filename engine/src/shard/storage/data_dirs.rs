@@ -1,7 +1,8 @@
-//! The data directories that a shard's partitions are spread over.
+//! Placement of a shard's partitions in the broker's data directories.
 //!
-//! A partition stays where its directory is, whatever disks there are. A new one goes where there is most room for each that is
-//! there already. How much of each producers may fill is dealt out by `disk_quota.rs`.
+//! An existing partition stays where its directory is, even if the set of disks changes. A new partition goes to the
+//! data directory with the most free space per partition. Each directory also has a quota of bytes that producers may
+//! append, which the disk quota task grants to the shards.
 
 use std::cell::Cell;
 use std::io;
@@ -13,97 +14,100 @@ use crate::io::Io;
 use crate::limits::full_below;
 use crate::shard::message::{DirRoom, DirUse};
 
-/// Where a start has found a partition's directory.
+/// The location of a partition directory found at startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// The number of the data directory.
+    /// Index of the data directory.
     pub data_dir: usize,
-    /// Whether it has not the partition's usual name there.
+    /// True if the directory has the partition's alternate name instead of `<topic>-<partition>`.
     pub is_other: bool,
 }
 
 struct DataDir {
     path: PathBuf,
-    /// Partitions of this shard.
+    /// Number of this shard's partitions in the directory.
     partitions: Cell<usize>,
     free_bytes: Cell<u64>,
-    /// The bytes that producers may still fill here.
+    /// Bytes that producers may still append to this directory through this shard.
     room: Cell<u64>,
-    /// How much a batch needs that waits for more.
+    /// Size of the largest batch waiting for quota, in bytes.
     wanted: Cell<u64>,
-    /// Whether one has waited for room in vain since there was some.
+    /// True if a wait for quota has timed out since the last grant.
     is_short: Cell<bool>,
-    /// Whether there is no room, nor is any to come.
+    /// True if the disk has no free space and none is about to be freed.
     is_full: Cell<bool>,
 }
 
-/// All of them, in the order in which the operator names them.
+/// A shard's view of all data directories, in configuration order.
 pub(crate) struct DataDirs {
     all: Vec<Rc<DataDir>>,
-    /// So many, the first ones, are not to be emptied.
+    /// Number of leading entries of `all` that accept new partitions. The remaining directories are being evacuated.
     lasting: usize,
-    /// Where this shard begins, so that the first partitions of all shards do not meet.
+    /// Index of the directory that this shard prefers on a tie, so that the shards' first partitions land in different
+    /// directories.
     first: usize,
 }
 
-/// A partition's place in one of them.
+/// A partition's assignment to a data directory. Counts towards that directory's partitions until dropped.
 pub(crate) struct Home {
     number: usize,
     dir: Rc<DataDir>,
 }
 
 impl Home {
-    /// The number of the data directory.
+    /// Returns the index of the data directory.
     pub(crate) fn number(&self) -> usize {
         self.number
     }
 
-    /// Its path.
+    /// Returns the path of the data directory.
     pub(crate) fn path(&self) -> &Path {
         &self.dir.path
     }
 
-    /// Whether it takes no more batches until something goes.
+    /// Returns true if the directory accepts no more batches until data is deleted.
     pub(crate) fn is_full(&self) -> bool {
         self.dir.is_full.get()
     }
 
-    /// Whether a batch of that size fits into what producers may fill.
+    /// Returns true if a batch of `size` bytes fits into the remaining quota.
     pub(crate) fn has_room(&self, size: usize) -> bool {
         self.dir.room.get() >= size as u64
     }
 
-    /// Whether one has waited for room in vain since there was some. Then a batch of that size need not, but is to be known of.
+    /// Requests quota for `size` bytes. Returns true if a wait for quota has timed out since the last grant, in which
+    /// case the caller should not wait.
     pub(crate) fn is_short_of(&self, size: usize) -> bool {
         self.want_room(size);
         self.dir.is_short.get()
     }
 
-    /// One has waited for room in vain.
+    /// Records that a wait for quota timed out.
     pub(crate) fn note_short(&self) {
         self.dir.is_short.set(true);
     }
 
-    /// A batch of that size waits for room. Others may wait for less, or take what comes: who still waits says so again.
+    /// Requests quota for a batch of `size` bytes. Other batches may use up the grant, so a caller that is still
+    /// waiting must repeat the request.
     pub(crate) fn want_room(&self, size: usize) {
         self.dir.wanted.update(|wanted| wanted.max(size as u64));
     }
 
-    /// A batch of that size has been appended.
+    /// Deducts an appended batch of `size` bytes from the quota.
     pub(crate) fn fill(&self, size: usize) {
-        self.dir.room.update(|room| room.checked_sub(size as u64).expect("a batch has its room"));
+        self.dir.room.update(|room| room.checked_sub(size as u64).expect("an appended batch must fit into the disk quota"));
     }
 }
 
 impl Drop for Home {
     fn drop(&mut self) {
         let partitions = self.dir.partitions.get();
-        self.dir.partitions.set(partitions.checked_sub(1).expect("each partition was counted"));
+        self.dir.partitions.set(partitions.checked_sub(1).expect("every assigned partition must be counted in its data directory"));
     }
 }
 
 impl DataDirs {
-    /// Those at these paths, of which nobody knows yet how full they are.
+    /// Creates the state for the directories at `paths`. Their free space is not known yet.
     pub(crate) fn new(paths: &[PathBuf], lasting: usize, shard: usize) -> DataDirs {
         let dir = |path: &PathBuf| DataDir {
             path: path.clone(),
@@ -117,34 +121,34 @@ impl DataDirs {
         DataDirs { all: paths.iter().map(|path| Rc::new(dir(path))).collect(), lasting, first: shard % lasting }
     }
 
-    /// How many there are.
+    /// Returns the number of data directories.
     pub(crate) fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// The numbers of all.
+    /// Returns the indexes of all data directories.
     pub(super) fn numbers(&self) -> Vec<usize> {
         (0..self.len()).collect()
     }
 
-    /// Whether the one with that number is not to be emptied.
+    /// Returns true unless the directory with index `number` is being evacuated.
     pub(crate) fn lasts(&self, number: usize) -> bool {
         number < self.lasting
     }
 
-    /// The path of the one with that number.
+    /// Returns the path of the directory with index `number`.
     pub(crate) fn path(&self, number: usize) -> &Path {
         &self.all[number].path
     }
 
-    /// A partition is there.
+    /// Assigns a partition to the directory with index `number`.
     pub(crate) fn home(&self, number: usize) -> Home {
         let dir = self.all[number].clone();
         dir.partitions.set(dir.partitions.get() + 1);
         Home { number, dir }
     }
 
-    /// Where a new partition goes.
+    /// Assigns a new partition to the directory with the most free space per partition.
     pub(crate) fn roomiest(&self) -> Home {
         let crowd = |number: usize| {
             let dir = &self.all[number];
@@ -152,25 +156,27 @@ impl DataDirs {
         };
         let in_turn = (0..self.lasting).map(|at| (self.first + at) % self.lasting);
         let roomiest = in_turn.min_by(|one, other| crowd(*one).total_cmp(&crowd(*other)));
-        self.home(roomiest.expect("there is a data directory"))
+        self.home(roomiest.expect("at least one data directory must accept partitions"))
     }
 
-    /// Where a partition of that size goes whose disk is to be emptied: as a new one, unless it might not fit there. Its bytes
-    /// count as taken until the next look.
+    /// Chooses the destination for a partition of `bytes` whose disk is being evacuated: the same as for a new
+    /// partition, or the directory with the most free space if it might not fit there. The bytes count as used until
+    /// free space is next measured.
     pub(crate) fn roomiest_for(&self, bytes: u64) -> Home {
         let free = |number: &usize| self.all[*number].free_bytes.get();
         let mut home = self.roomiest();
         if free(&home.number) < bytes + full_below(u64::MAX) {
-            home = self.home((0..self.lasting).max_by_key(free).expect("there is a data directory"));
+            home = self.home((0..self.lasting).max_by_key(free).expect("at least one data directory must accept partitions"));
         }
         home.dir.free_bytes.update(|free| free.saturating_sub(bytes));
         home
     }
 
-    /// Whether a partition of that size fits there, and nothing has to go for it.
+    /// Checks that a partition of `bytes` fits into directory `number` without the disk usage limit forcing any
+    /// deletion.
     ///
     /// # Errors
-    /// The lack of room.
+    /// `ENOSPC` if it does not fit, or the error from querying the free space.
     pub(crate) async fn check_room(
         &self,
         io: &Io,
@@ -188,7 +194,7 @@ impl DataDirs {
         }
     }
 
-    /// Looks how much room there is for new partitions.
+    /// Measures the free space of each directory, for placing new partitions.
     pub(crate) async fn look(&self, io: &Io) {
         for dir in &self.all {
             if let Ok(space) = io.disk_space(&dir.path).await {
@@ -197,7 +203,8 @@ impl DataDirs {
         }
     }
 
-    /// What producers may still fill, after half of it is given back, and what batches wait for.
+    /// Releases half of each directory's quota. Returns, per directory, the remaining quota and the size of the largest
+    /// waiting batch.
     pub(super) fn give_room_back(&self) -> Vec<DirUse> {
         let of_dir = |dir: &Rc<DataDir>| {
             dir.room.update(|room| room / 2);
@@ -206,7 +213,7 @@ impl DataDirs {
         self.all.iter().map(of_dir).collect()
     }
 
-    /// There is more room in each; whether one has run full.
+    /// Adds the granted quota to each directory. Returns true if any directory has just become full.
     pub(super) fn take_room(&self, rooms: &[DirRoom]) -> bool {
         assert_eq!(rooms.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut has_run_full = false;
@@ -219,7 +226,7 @@ impl DataDirs {
         has_run_full
     }
 
-    /// Whether none of them takes batches.
+    /// Returns true if every data directory is full.
     pub(crate) fn are_full(&self) -> bool {
         self.all.iter().all(|dir| dir.is_full.get())
     }
@@ -237,8 +244,8 @@ mod tests {
             let at = |number| homes.iter().filter(|home| home.number() == number).count();
             ([at(0), at(1), at(2)], homes[0].number())
         };
-        assert_eq!(spread(9), ([3, 3, 3], 1), "the second shard of three begins with the second one");
-        assert_eq!(spread(1).0.iter().sum::<usize>(), 1, "those that are gone do not count");
+        assert_eq!(spread(9), ([3, 3, 3], 1), "shard 4 must start with directory 1 of 3");
+        assert_eq!(spread(1).0.iter().sum::<usize>(), 1, "dropped assignments must not be counted");
         dirs.all.iter().zip([4, 1, 0]).for_each(|(dir, free)| dir.free_bytes.set(free * 1_000));
         assert_eq!(spread(10), ([8, 2, 0], 0));
     }

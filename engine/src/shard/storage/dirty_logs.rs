@@ -1,31 +1,32 @@
-//! Which logs housekeeping looks at: what it costs depends on what has changed, not on how many partitions there are.
+//! Tracks the logs that need housekeeping, so that its cost depends on how many logs changed rather than on the
+//! partition count.
 //!
-//! Invariant: a log that lacks something in the checkpoint, or has something in no segment, is in the list that asks for it. A
-//! log only comes to lack something by a record that becomes durable, or by a drain, which follows one.
+//! Invariant: a log with undrained records is in the `busy` list, and a log with changes missing from the checkpoint is
+//! in the `changed` list. Appends cause such changes only when a record becomes durable, or in the drain that follows.
 
 use std::cell::{Cell, RefCell};
 
 use crate::log::Log;
 use crate::log::partition::{DirtyList, SharedLog};
 
-/// See the module.
+/// The logs of a shard that need to be drained, pruned or checkpointed.
 #[derive(Default)]
 pub(crate) struct Watched {
-    /// Those with something in no segment, or in one that is to go: each round looks at them.
+    /// Logs with undrained records or with segments to delete. Examined in every housekeeping round.
     busy: RefCell<Vec<SharedLog>>,
-    /// Those touched since the last checkpoint.
+    /// Logs marked dirty since the last checkpoint.
     changed: RefCell<Vec<SharedLog>>,
-    /// What all logs have in segments, as of the last round, in bytes.
+    /// Total segment bytes of all logs, as of the last housekeeping round.
     bytes: Cell<u64>,
 }
 
 impl Watched {
-    /// A log that no checkpoint knows as it is.
+    /// Starts tracking a log whose current state is in no checkpoint yet.
     pub(crate) fn add(&self, shared: &SharedLog) {
         self.touch(shared, &mut shared.borrow_mut());
     }
 
-    /// Something of the log has become durable. `log` is what `shared` holds.
+    /// Adds a log to both lists unless it is in them already. `log` must be the borrowed contents of `shared`.
     pub(crate) fn touch(&self, shared: &SharedLog, log: &mut Log) {
         for (place, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
             if log.join_list(place) {
@@ -34,7 +35,7 @@ impl Watched {
         }
     }
 
-    /// The logs that the next round has to look at.
+    /// Returns the logs that need housekeeping, and drops the others from that list.
     pub(super) fn busy(&self) -> Vec<SharedLog> {
         let mut busy = self.busy.borrow_mut();
         busy.retain(|log| {
@@ -45,35 +46,35 @@ impl Watched {
         busy.clone()
     }
 
-    /// Counts anew what the log has in segments.
+    /// Updates the log's contribution to the total segment bytes.
     pub(crate) fn count(&self, log: &mut Log) {
         self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
     }
 
-    /// What all logs have in segments, in bytes.
+    /// Returns the total segment bytes of all logs.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
-    /// The logs that the checkpoint may lack something of.
+    /// Returns the logs that may have changed since the last checkpoint.
     pub(super) fn changed(&self) -> Vec<SharedLog> {
         let changed = self.changed.borrow();
         changed.iter().filter(|log| log.borrow().is_dirty() && !log.borrow().is_deleted()).cloned().collect()
     }
 
-    /// A checkpoint is durable: what it says needs no other.
+    /// Drops the logs that a newly durable checkpoint fully describes from the `changed` list.
     pub(super) fn on_checkpoint(&self) {
         self.changed.borrow_mut().retain(|log| log.borrow_mut().retain_in_list(DirtyList::Checkpoint));
     }
 
-    /// Lets go of the logs of deleted topics.
+    /// Drops the logs of deleted topics from both lists.
     pub(super) fn forget_gone(&self) {
         for list in [&self.busy, &self.changed] {
             list.borrow_mut().retain(|log| !log.borrow().is_deleted());
         }
     }
 
-    /// Whether the checkpoint would miss what it lacks of the log.
+    /// Returns true if the log has changed but is not in the `changed` list, so the next checkpoint would miss it.
     pub(super) fn misses(log: &Log) -> bool {
         log.is_changed() && !log.is_deleted() && !log.is_listed(DirtyList::Checkpoint)
     }

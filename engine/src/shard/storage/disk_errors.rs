@@ -18,26 +18,27 @@ use crate::log::journal::reserve::{Reserve, bytes_of_start};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
 
-/// How long a full disk, a lack or a bad file is left alone before the next try.
+/// Delay before retrying after a full disk or an unwritable segment file.
 pub(super) const LACK_PAUSE: Duration = Duration::from_secs(1);
-/// And one of descriptors or memory, which passes sooner: producers may wait for the room that a drain makes.
+/// Delay before retrying after running out of file descriptors or memory. Short, because such shortages pass quickly
+/// and producers may be waiting for the drain to free journal space.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
-/// A lack that lasts is told so often.
+/// Minimum interval between log messages about ongoing resource exhaustion.
 const LACK_IS_TOLD_EVERY: Duration = Duration::from_mins(1);
-/// A full disk has room again with so many files, of which a segment takes a few.
+/// Free inodes required before a full disk counts as usable again. Each segment needs a few.
 const FILES_TO_DRAIN: u64 = 16;
 
 /// Handles I/O errors and tracks whether the disk of the journal can accept appends.
 pub(crate) struct DiskHealth {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    /// Whether the journal's disk lacks room for what the journal has, or for the next start.
+    /// True if the journal's disk has too little space to drain the journal or to restart.
     disk_full: Cell<bool>,
     /// Notified when a disk fills up or the shard stops, so that waiting appends can be rejected.
     bell: Bell,
     /// Disk space that is set aside for the next startup.
     reserve: Reserve,
-    /// When a lack other than of space was last told.
+    /// When exhaustion of file descriptors or memory was last logged.
     lack_was_told: Cell<Option<Instant>>,
 }
 
@@ -68,26 +69,29 @@ impl DiskHealth {
         &self.bell
     }
 
-    /// Whether anything may be appended: the journal's disk has room and works, and the shard is not being stopped.
+    /// Returns true if the shard accepts appends: the journal's disk is neither full nor failed, and the shard is not
+    /// stopping.
     pub(in crate::shard) fn takes_appends(&self) -> bool {
         !self.disk_full.get() && !self.context.failure.is_set() && !self.context.stopping.get()
     }
 
-    /// Whether what the broker itself records may be appended, as a group's offsets: also on a full disk, for the journal has
-    /// its files, as long as a start would have its room. Producers may have filled their memory before: as much again is
-    /// for these alone.
+    /// Returns true if internal records, such as committed offsets, may be appended. They are accepted even on a full
+    /// disk, since the journal files already exist, provided that a restart would still have enough space. They may
+    /// then use twice the memory limit for undrained records, which producers may have exhausted.
     pub(in crate::shard) fn takes_own_appends(&self) -> bool {
         let works = !self.context.failure.is_set() && !self.context.stopping.get();
         let has_memory = self.store.tails.undrained() < 2 * self.store.tails.undrained_limit();
         works && (!self.disk_full.get() || self.has_room_to_start() && has_memory)
     }
 
-    /// A lack is waited for, a full disk refusing produce meanwhile; any other error ends the log.
+    /// Handles the result of a background disk operation. Resource exhaustion causes a pause before the retry, and
+    /// produce requests are rejected while the disk is full. Any other error fails the shard. Success clears the
+    /// disk-full state once there is enough space.
     pub(super) async fn judge(&self, what: &str, result: io::Result<()>) {
         let Err(error) = result else {
             if self.disk_full.get() && self.keep_reserve().await && self.has_room_to_drain().await {
                 self.disk_full.set(false);
-                tracing::info!("there is room on the disk again: taking produce");
+                tracing::info!("disk space is available again; accepting produce requests");
             }
             return;
         };
@@ -100,33 +104,34 @@ impl DiskHealth {
         }
     }
 
-    /// Keeps room for the next start; whether there is any. If not, the disk is full: what is written now would keep the
-    /// broker from starting.
+    /// Reserves disk space for the next startup and returns true on success. On failure the disk is marked full,
+    /// because further writes could prevent the broker from restarting.
     pub(crate) async fn keep_reserve(&self) -> bool {
         let kept = self.reserve.keep().await;
         if let Err(error) = &kept {
-            self.note_full_disk(&format!("there is no room for the next start: {error}"));
+            self.note_full_disk(&format!("cannot reserve disk space for the next startup: {error}"));
         }
         kept.is_ok()
     }
 
-    /// Keeps files for the next start, at the end of this one.
+    /// Reserves the files that the next startup will need. Called at the end of this startup.
     pub(crate) async fn keep_files_for_start(&self) {
         self.reserve.keep_files().await;
     }
 
-    /// Whether the room that is kept would do for a start now: batches may fill no more than half of a file.
+    /// Returns true if the reserved disk space would suffice for a restart now. Undrained bytes count twice, because
+    /// batches may fill as little as half of each journal file.
     fn has_room_to_start(&self) -> bool {
         let undrained = self.store.tails.undrained_total().bytes();
         self.reserve.held() >= bytes_of_start(2 * undrained as u64, self.context.journal.file_bytes())
     }
 
-    /// Whether the disk has less than the next start of all cores needs.
+    /// Returns true if the disk has less space than all cores together need for the next startup.
     pub(crate) async fn lacks_room_for_starts(&self) -> io::Result<bool> {
         self.reserve.is_scarce(self.context.shards).await
     }
 
-    /// Whether the disk takes what is in no segment yet.
+    /// Returns true if the journal's disk has enough space and inodes for all undrained records.
     async fn has_room_to_drain(&self) -> bool {
         let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
         space.is_ok_and(|space| {
@@ -140,27 +145,28 @@ impl DiskHealth {
             self.bell.ring();
             let journal = self.store.data_dirs.path(self.store.journal_dir).display();
             tracing::error!(
-                "the disk is full ({why}): refusing produce to this core's partitions until there is room in {journal}, where \
-                 its journal is"
+                "the disk is full ({why}); rejecting produce requests to this core's partitions until space \
+                 is freed in {journal}, which holds the core's journal"
             );
         }
     }
 
-    /// There is too little of something: the journal keeps what it has, and what failed is tried again after a pause.
+    /// Logs resource exhaustion and pauses before the failed operation is retried. Records stay in the journal in the
+    /// meantime.
     async fn wait_out(&self, lack: Lack, error: &io::Error) {
         if lack == Lack::Space {
             self.note_full_disk(&error.to_string());
         } else if self.lack_was_told.get().is_none_or(|told| self.context.io.now().since(told) >= LACK_IS_TOLD_EVERY) {
             self.lack_was_told.set(Some(self.context.io.now()));
-            tracing::error!("there are too few {lack} ({error}): what the journal holds waits for its segments");
+            tracing::error!("out of {lack} ({error}); records stay in the journal and the write to segments will be retried");
         }
         self.context.io.sleep(if lack == Lack::Space { LACK_PAUSE } else { SHORT_PAUSE }).await;
     }
 
-    /// What a log's drain came to. Where its own files are at fault, that log alone takes no more batches, and its drain
-    /// is tried again later.
+    /// Handles the result of writing a log's segment. If the error is confined to that log's files, only that log stops
+    /// accepting batches and its drain is retried later. Other errors are returned.
     pub(super) fn judge_log(&self, log: &SharedLog, result: io::Result<()>) -> io::Result<()> {
-        // A full disk that the journal is not on is a fault of those that are.
+        // A full disk that does not hold the journal affects only the logs stored on it.
         let is_elsewhere = !log.borrow().dir().starts_with(self.store.data_dirs.path(self.store.journal_dir));
         let is_own =
             |error| DiskFault::is_of_file(error) || is_elsewhere && DiskFault::lack(error) == Some(Lack::Space);
@@ -172,15 +178,17 @@ impl DiskHealth {
             let id = log.borrow().id;
             match &result {
                 Err(error) => {
-                    tracing::error!(partition = %id, "its segment cannot be written ({error}): refusing produce to it")
+                    tracing::error!(partition = %id, "cannot write to the partition's segment ({error}); rejecting produce requests to this \
+                         partition until a retry succeeds")
                 }
-                Ok(()) => tracing::info!(partition = %id, "its segment can be written again: taking produce"),
+                Ok(()) => tracing::info!(partition = %id, "the partition's segment is writable again; accepting produce requests"),
             }
         }
         if broken { Ok(()) } else { self.fail_at_once("a write to a segment", result) }
     }
 
-    /// Of work that others go on with: what ends the log ends it now, and not when a stalled disk has answered them too.
+    /// Fails the shard immediately if `result` is a fatal error, without waiting for concurrent operations that may be
+    /// stuck on a stalled disk. Returns `result` unchanged.
     pub(super) fn fail_at_once<T>(&self, what: &str, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && !matches!(DiskFault::of(error), DiskFault::Lack(_))

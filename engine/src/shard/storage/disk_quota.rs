@@ -1,12 +1,12 @@
-//! How much of each disk producers may fill.
+//! Disk quotas: how many bytes producers may append to each disk.
 //!
-//! The first shard looks every second how much there is, and deals it out to all shards, for each data directory by itself. Where
-//! nothing is left, and nothing goes, produce to the partitions there is refused until there is room again, while all else goes on:
-//! producers leave enough of a disk for what the journals have, and for what the broker itself records. What goes says
-//! `max_disk.rs`.
+//! Every second, shard 0 measures the free space and distributes it to all shards as a quota per data directory. If a
+//! disk has no space left and none is being freed, produce requests to its partitions are rejected until space is
+//! available. Everything else keeps working, because part of each disk is reserved for draining the journals and for
+//! the broker's internal records. Which segments to delete is decided by the `--max-disk` logic.
 //!
-//! The invariant: what shards have, and what they may still fill, are no more than a bound in bytes, and than each disk has. So
-//! whoever writes faster than old segments go waits for them.
+//! Invariant: the shards' usage plus their outstanding quota exceeds neither a byte limit nor any disk's capacity. A
+//! producer that writes faster than old segments are deleted therefore waits.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -27,51 +27,53 @@ use crate::shard::context::ShardContext;
 use crate::shard::message::{DirRoom, DirUse, DiskReply, DiskRequest};
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// How often it is looked.
+/// Interval between disk usage checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while somebody waits for room.
+/// Interval between disk usage checks while a batch is waiting for quota.
 const LOOK_INTERVAL_OF_SHORT: Duration = Duration::from_millis(50);
 
-/// What a shard has: its records, in bytes, and what is to be known of each data directory.
+/// One shard's disk usage: the total size of its records in bytes, and details per data directory.
 pub(super) struct ShardUse {
     pub(super) bytes: u64,
     data_dirs: Vec<DirUse>,
 }
 
-/// A disk, as all shards together use it.
+/// Usage of one filesystem, summed over all shards.
 pub(crate) struct Disk {
-    /// The numbers of the data directories on it.
+    /// Indexes of the data directories on this disk.
     pub(crate) data_dirs: Vec<usize>,
     pub(super) space: DiskSpace,
-    /// Whether it says so, or nobody can tell.
+    /// False if the free space could not be measured, in which case `space` is a placeholder.
     is_known: bool,
-    /// What is given up there and has not gone yet, in bytes.
+    /// Bytes of deleted segments whose files have not been removed yet.
     pub(super) going: u64,
-    /// What the journals are going to take of it whatever comes, in bytes.
+    /// Bytes that the journals will write to this disk even if no more records arrive.
     to_come: u64,
-    /// What producers have been given and have not filled, in bytes.
+    /// Quota granted to the shards and not used yet, in bytes.
     pub(super) promised: u64,
-    /// Whether a batch waits for room there.
+    /// True if a batch is waiting for quota on this disk.
     pub(crate) is_wanted: bool,
 }
 
 impl Disk {
-    /// Bytes that producers leave of it.
+    /// Returns the bytes of this disk that producers may not use.
     pub(super) fn left(&self) -> u64 {
         full_below(self.space.bytes)
     }
 
-    /// Bytes that producers may fill, whatever the bound; fewer than none if others have taken what they leave.
+    /// Returns the bytes available to producers, ignoring `--max-disk`. Negative if other writers have used part of the
+    /// reserved space.
     fn for_producers(&self) -> i64 {
         self.space.bytes_available as i64 - self.to_come as i64 - self.left() as i64
     }
 
-    /// How many bytes producers miss until they may fill as much as they leave.
+    /// Returns the bytes to free so that the space available to producers is as large as the reserved space.
     pub(super) fn lacking(&self) -> u64 {
         (self.left() as i64 - self.for_producers().max(0)).max(0) as u64
     }
 
-    /// Whether they may fill next to nothing; if they could not before, there must be some more now.
+    /// Returns true if almost no space is left for producers. The threshold is higher if the disk `was_full`, to avoid
+    /// flapping.
     pub(super) fn is_spent(&self, was_full: bool) -> bool {
         self.for_producers() <= (if was_full { self.left() / 4 } else { self.left() / 8 }) as i64
     }
@@ -85,9 +87,9 @@ pub(crate) struct DiskQuota {
     house: Rc<House>,
     max_disk_enforcer: MaxDiskEnforcer,
     router: Upcall<dyn RequestRouter>,
-    /// Rings when the shard is given some room.
+    /// Notified when the shard is granted disk quota.
     room_bell: Bell,
-    /// Rings on the first shard when one waits for more.
+    /// Notified on shard 0 when any shard needs more quota.
     short_bell: Bell,
 }
 
@@ -117,7 +119,7 @@ impl DiskQuota {
         &self.room_bell
     }
 
-    /// Deals out the disks' room, on the first shard.
+    /// Task that periodically measures disk usage and grants quota to all shards. Runs only on shard 0.
     pub(in crate::shard) async fn deal_out_disks(self: Rc<Self>) {
         if self.context.number != 0 {
             return;
@@ -134,8 +136,9 @@ impl DiskQuota {
         }
     }
 
-    /// Gives shards room, none where a disk is full: first what batches wait for, and all the same of half of the rest, so that there
-    /// is some for who needs it next. False if there is too little for one that waits.
+    /// Grants quota to the shards. Each gets enough for its waiting batch, or an even share of half the free space if
+    /// that is more; the other half is held back for later requests. A full disk yields no quota. Returns false if a
+    /// waiting batch could not be given enough.
     async fn deal_out(&self, disks: &[Disk], uses: &[ShardUse], mut within_bound: u64, are_full: &[bool]) -> bool {
         let mut rooms = vec![vec![DirRoom::default(); self.store.data_dirs.len()]; self.context.shards];
         let (mut is_enough, of_bound) =
@@ -166,14 +169,14 @@ impl DiskQuota {
         for shard in 0..self.context.shards {
             uses.push(match self.router.ask_of_disk(shard, DiskRequest::Use).await {
                 DiskReply::Use { bytes, data_dirs } => ShardUse { bytes, data_dirs },
-                // It is being stopped.
+                // That shard is shutting down.
                 _ => ShardUse { bytes: 0, data_dirs: vec![DirUse::default(); self.store.data_dirs.len()] },
             });
         }
         uses
     }
 
-    /// The disks that the data directories are on, of which several may be on one.
+    /// Measures the disks that hold the data directories. Several directories may share one disk.
     async fn look_at_disks(&self, uses: &[ShardUse]) -> Vec<Disk> {
         let mut disks: BTreeMap<u64, Disk> = BTreeMap::new();
         for number in 0..self.store.data_dirs.len() {
@@ -181,8 +184,8 @@ impl DiskQuota {
             let found = self.context.io.disk_space(path).await;
             let is_known = found.is_ok();
             let space = found.unwrap_or_else(|error| {
-                tracing::warn!("nobody can tell how full the disk of {} is: {error}", path.display());
-                // As if it had room: what it lacks the next write says.
+                tracing::warn!("failed to measure the free disk space of {}; assuming that space is available: {error}", path.display());
+                // Assume unlimited space. If the disk is full, the next write will report it.
                 let bytes = i64::MAX as u64;
                 DiskSpace { id: u64::MAX - number as u64, bytes, bytes_available: bytes, files_available: u64::MAX }
             });
@@ -200,13 +203,13 @@ impl DiskQuota {
         disks.into_values().collect()
     }
 
-    /// Answers the first shard.
+    /// Handles a disk usage or quota request from another shard, usually shard 0.
     pub(in crate::shard) async fn answer_of_disk(&self, request: DiskRequest) -> DiskReply {
         match request {
             DiskRequest::Use => self.disk_use().await,
             DiskRequest::Room(rooms) => {
                 if self.store.data_dirs.take_room(&rooms) {
-                    // Who waits for room that is not to come is refused.
+                    // Wake the batches waiting for quota so that they are rejected: the disk is full.
                     self.health.appends_blocked().ring();
                 }
                 self.room_bell.ring();
@@ -243,7 +246,7 @@ impl DiskQuota {
         DiskReply::Use { bytes, data_dirs }
     }
 
-    /// The number of the data directory that the partition is in.
+    /// Returns the index of the partition's data directory.
     fn data_dir_of(&self, id: PartitionId) -> Option<usize> {
         self.context.at_home(id, Home::number)
     }

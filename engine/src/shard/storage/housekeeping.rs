@@ -1,8 +1,8 @@
-//! What goes on after the acknowledgements: draining logs into segments, checkpoints, giving journal files and
-//! old segments back.
+//! Background work after records are acknowledged: draining them from the journal to segments, writing checkpoints,
+//! recycling journal files and deleting old segment files.
 //!
-//! Order is everything here: drain, flush, checkpoint, and only then are journal files used again. A full
-//! disk is not a failure: the journal keeps what it has, produce is refused, and it is tried again.
+//! The order is essential for crash safety: drain, flush, checkpoint, and only then reuse journal files. A full disk is
+//! not fatal: records stay in the journal, produce requests are rejected, and the work is retried.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,14 +33,14 @@ use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
 use crate::log::recovery::log_checkpoint::LogRecord;
 use crate::shard::context::{ShardContext, logs};
 
-/// How often it is looked whether somebody has removed the journal, or the metadata log.
+/// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A log with less than this above its drained end is copied forward in the journal rather than drained:
-/// one write for many of them instead of two and a flush for each.
+/// A log with fewer undrained bytes than this is copied forward into the current journal file instead of being drained.
+/// That costs one write for many logs, rather than two writes and a flush for each.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
-/// Silent producers are looked for so often, or eight times in the time that makes them silent.
+/// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
 const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
-/// Old files are removed for so long at a time: the journal takes what producers send meanwhile.
+/// Time slice for deleting old files. The journal absorbs incoming records in the meantime.
 const REMOVAL_TURN: Duration = Duration::from_millis(50);
 
 /// Drains logs to segments, writes checkpoints, and releases the files that a checkpoint makes obsolete.
@@ -50,28 +50,29 @@ pub(crate) struct House {
     health: Rc<DiskHealth>,
     past_journal: Rc<PastJournal>,
     removal: Rc<Removal>,
-    /// Rings when there may be something to drain or to checkpoint.
+    /// Notified when there may be something to drain or to checkpoint.
     bell: Bell,
-    /// Whether drains and checkpoints are under way.
+    /// True while a round of drains and checkpoints is in progress.
     is_busy: Cell<bool>,
-    /// Taken while one is written.
+    /// The checkpoint files. `None` while a checkpoint is being written.
     checkpoint: RefCell<Option<Checkpoint>>,
-    /// What the journal had written when the last checkpoint began.
+    /// Total bytes that the journal had written when the last checkpoint started.
     checkpointed: Cell<u64>,
-    /// How many checkpoints have been begun, the number of the last one that is durable, and of the one that somebody waits for.
+    /// Sequence number of the last checkpoint started. The next two fields hold the numbers of the last durable
+    /// checkpoint and of the last requested one.
     begun: Cell<u64>,
     durable: Cell<u64>,
     wanted: Cell<u64>,
-    /// The journal file that a start after the last checkpoint begins with: those before it may have been used again.
+    /// The first journal file that recovery from the last checkpoint replays. Earlier files may have been reused.
     replay_from: Cell<u64>,
-    /// Bytes of the journal after which there must be a checkpoint, for a start holds them in memory.
+    /// A checkpoint is forced after this many journal bytes, because recovery holds them in memory.
     most_replayed: u64,
-    /// Logs with files that they do not need any more, as old segments, or those that compaction has written anew: with the next
-    /// checkpoint these may go.
+    /// Logs with obsolete files (expired segments, or segments replaced by compaction), which can be deleted after the
+    /// next checkpoint.
     outdated: RefCell<Vec<SharedLog>>,
-    /// Those of them whose files go now.
+    /// Logs whose obsolete files are being deleted right now.
     leaving: RefCell<Vec<SharedLog>>,
-    /// When logs whose files are at fault are tried again.
+    /// When to next retry draining the logs whose segment files are unwritable.
     broken_due: Cell<Instant>,
 }
 
@@ -121,13 +122,14 @@ impl House {
         self.outdated.borrow_mut().extend(logs);
     }
 
-    /// Drains large logs at once and all of them when the journal fills, for ever.
+    /// The housekeeping task. Drains logs with a large backlog promptly, and writes a checkpoint covering all logs when
+    /// the journal fills up. Runs until the shard fails or stops.
     pub(in crate::shard) async fn keep_house(self: &Rc<Self>) {
         let (mut next_expiration, mut next_trim, mut next_look) =
             (self.context.io.now(), self.context.io.now(), self.context.io.now());
         loop {
             let (seen, began) = (self.bell.rings(), self.context.io.now());
-            // What is on its way past the journal may wait for room in it.
+            // Keep running during shutdown while bypass writes are in flight: they may be waiting for journal space.
             if self.context.failure.is_set() || self.context.stopping.get() && self.past_journal.is_idle() {
                 return;
             }
@@ -139,7 +141,8 @@ impl House {
             if self.context.io.now() >= next_expiration {
                 next_expiration = self.context.io.now() + self.forget_silent_producers();
             }
-            // What a drain took of the next start's room would be missing there.
+            // Do not drain unless the startup reserve is secured, or the drain could use the disk space that the next
+            // startup needs.
             let has_kept_room = !self.health.is_disk_full() && !self.health.reserve().is_outgrown();
             let has_room = has_kept_room || self.health.keep_reserve().await;
             if has_room {
@@ -157,7 +160,7 @@ impl House {
             let may_go = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
             let is_wanted = self.durable.get() < self.wanted.get();
             if (fills && has_room || may_go || is_wanted) && self.try_checkpoint(may_go).await {
-                // Removal gets as much time as the drains had, so that files go as fast as they come.
+                // Give deletion as much time as the drains took, so that it keeps up with file creation.
                 self.remove_outdated(self.context.io.now().since(began).max(REMOVAL_TURN)).await;
             }
             self.is_busy.set(false);
@@ -168,16 +171,17 @@ impl House {
         }
     }
 
-    /// Files that somebody has removed take writes as before, and are gone with this process.
+    /// Fails the shard if its journal or checkpoint files were deleted. Writes to an unlinked file still succeed, but
+    /// the data would be lost when the process exits.
     fn look_for_journal(&self) {
         let is_there =
             self.context.journal.is_there() && self.checkpoint.borrow().as_ref().is_none_or(Checkpoint::is_there);
         if !is_there {
-            self.context.failure.set("files of the journal were removed under this broker".to_owned());
+            self.context.failure.set("journal files were deleted while the broker was running".to_owned());
         }
     }
 
-    /// Keeps to `producer.id.expiration.ms`; gives when to do so again.
+    /// Expires producers that have been idle for `producer.id.expiration.ms`. Returns the delay until the next check.
     fn forget_silent_producers(&self) -> Duration {
         let image = self.context.image();
         let expiration_ms = image.broker_values(&self.context.settings).number("producer.id.expiration.ms");
@@ -188,7 +192,8 @@ impl House {
         }
     }
 
-    /// Whether a checkpoint is made, which `makes_room` if it lets old segments go.
+    /// Attempts a checkpoint and returns true if it was written. `frees_space` means that it will allow old segments to
+    /// be deleted.
     async fn try_checkpoint(self: &Rc<Self>, makes_room: bool) -> bool {
         let made = self.make_checkpoint(makes_room).await;
         let is_made = made.is_ok();
@@ -199,7 +204,8 @@ impl House {
         is_made
     }
 
-    /// Completes when a checkpoint has the log as it is now; what it does not need any more goes afterwards.
+    /// Requests a checkpoint and waits until one that includes the log's current state is durable. The log's obsolete
+    /// files are deleted afterwards.
     pub(in crate::shard) async fn have_checkpointed(&self, log: &SharedLog) -> io::Result<()> {
         let wanted = self.begun.get() + 1;
         self.store.watched.touch(log, &mut log.borrow_mut());
@@ -210,15 +216,16 @@ impl House {
         futures_lite::future::or(written, async { Err(io::Error::other(self.context.failure.wait().await)) }).await
     }
 
-    /// Logs forget the segments before their starts; gives those that did.
+    /// Drops the segments below each log's start offset from its segment list. Returns the logs that had any.
     pub(in crate::shard) fn forget_old_segments(&self) -> Vec<SharedLog> {
         let mut logs = self.store.watched.busy();
         logs.retain(|log| {
             let mut state = log.borrow_mut();
-            // Compaction is to find them as they were when it is over with them.
+            // The segment list must not change while compaction is working on it.
             let bytes = if state.is_running(Activity::Compact) { None } else { state.forget_old_segments() };
             let Some(bytes) = bytes else { return false };
-            // Somebody may have removed files of it when the last checkpoint looked, and then it had nothing to say.
+            // Mark the log dirty again: the last checkpoint may have seen no change in it because its files were being
+            // deleted at the time.
             self.store.watched.touch(log, &mut state);
             self.context.io.stats().housekeeping.given_up_bytes.add(bytes);
             true
@@ -226,13 +233,14 @@ impl House {
         logs
     }
 
-    /// Logs that have forgotten segments whose files may still be there.
+    /// Returns the logs with dropped segments whose files may still exist.
     pub(super) fn leaving(&self) -> BTreeMap<PartitionId, SharedLog> {
         let (outdated, leaving) = (self.outdated.borrow(), self.leaving.borrow());
         outdated.iter().chain(leaving.iter()).map(|log| (log.borrow().id, log.clone())).collect()
     }
 
-    /// Removes what the last checkpoint lets go, for so long; the next round goes on with the rest.
+    /// Deletes the files made obsolete by the last checkpoint, for at most `time_slice`. The next round continues with
+    /// the rest.
     async fn remove_outdated(&self, turn: Duration) {
         let (leaving, until) = (self.outdated.take(), self.context.io.now() + turn);
         assert!(self.leaving.borrow().is_empty(), "two rounds of file deletion must not overlap");
@@ -248,15 +256,15 @@ impl House {
         }
     }
 
-    /// Removes the files that a log does not need any more, for one turn; housekeeping sees to what is left then.
+    /// Deletes a log's obsolete files for one time slice, and leaves the rest to housekeeping.
     pub(in crate::shard) async fn prune(&self, log: &SharedLog) {
         if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TURN).await {
             self.outdated.borrow_mut().push(log.clone());
         }
     }
 
-    /// Removes the files of segments that the log does not have any more; false if it is too early, or some are left at `until`.
-    /// What cannot be removed only takes room: it is tried again after the next start.
+    /// Deletes the files of segments that are no longer part of the log. Returns false if they cannot be deleted yet,
+    /// or if some remain at `until`. A failed deletion only wastes space, and is retried after the next restart.
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
         self.store.opened.forget(log.borrow().id);
         let bytes = log.borrow().unremoved_bytes();
@@ -264,19 +272,19 @@ impl House {
         if !matches!(removed, Ok(false)) {
             log.borrow_mut().on_pruned(bytes);
         }
-        // It may have forgotten what was behind a cut.
+        // Pruning may have changed the log's state by discarding the remains of a truncation.
         if log.borrow().is_changed() {
             self.store.watched.touch(log, &mut log.borrow_mut());
         }
         self.store.drained.ring();
         removed.unwrap_or_else(|error| {
             let id = log.borrow().id;
-            tracing::warn!(partition = %id, "old segments could not be removed: {error}");
+            tracing::warn!(partition = %id, "failed to delete old segment files; will retry after the next restart: {error}");
             true
         })
     }
 
-    /// Removes the files that the start before has left behind.
+    /// Deletes obsolete files left over from before the last restart.
     pub(in crate::shard) async fn remove_leftovers(self: Rc<Self>) {
         let pace = Pace::new(&self.context.io);
         let all = logs(&self.context.partitions.borrow());
@@ -284,13 +292,14 @@ impl House {
             if self.context.is_over() {
                 return;
             }
-            // A directory is read by the core itself, and the disk may be slow.
+            // Yield for every log: listing a directory blocks the core, and the disk may be slow.
             pace.spend(TURN).await;
             self.prune(&log).await;
         }
     }
 
-    /// Drains the logs that have much to drain, a few at a time, and those that let nobody else open a transaction.
+    /// Drains, a few at a time, the logs with a large backlog and those whose pinned producer state prevents new
+    /// transactions from opening.
     async fn drain_large(self: &Rc<Self>) {
         let (is_due, is_full) = (self.broken_are_due(), self.store.producers.is_full_of_pinned());
         let wants = |log: &SharedLog| {
@@ -303,20 +312,21 @@ impl House {
         self.health.judge("a write to a segment", result).await;
     }
 
-    /// What a log has had in none for longer than a segment may last goes into one, for compaction and retention.
+    /// Drains logs whose records have been only in the journal for longer than the segment roll time, so that
+    /// compaction and retention can process them.
     pub(in crate::shard) async fn drain_late(self: &Rc<Self>) {
         let now_s = self.context.io.wall_clock_s();
         let is_late = |log: &SharedLog| log.borrow().is_late_for_segment(now_s);
         let late: Vec<SharedLog> = self.store.watched.busy().into_iter().filter(is_late).collect();
         if !late.is_empty() && !self.health.is_disk_full() {
             let result = self.drain_all(late).await;
-            // A stop may wait for it, when housekeeping has ended.
+            // A shutdown may be waiting for this drain after the housekeeping task has exited.
             self.store.drained.ring();
             self.health.judge("a write to a segment", result).await;
         }
     }
 
-    /// Drains the largest logs when too much memory is taken by what is in no segment yet.
+    /// Drains the logs with the largest backlog when undrained records use too much memory.
     async fn drain_for_memory(self: &Rc<Self>) {
         if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
             return;
@@ -336,7 +346,7 @@ impl House {
         self.health.judge("a write to a segment", result).await;
     }
 
-    /// Lets go of memory that nobody has a use for.
+    /// Frees memory that is no longer needed: state of removed partitions, excess tail cache and pooled buffers.
     async fn tidy_memory(&self, next_trim: &mut Instant) {
         if planted!(RemovedTopicKeepsTail) {
             self.removal.take_deletion_flag();
@@ -352,7 +362,8 @@ impl House {
         }
     }
 
-    /// Whether it is time to try again what a file's fault kept from its segment.
+    /// Returns true if it is time to retry the logs whose segment files were unwritable, and then schedules the next
+    /// retry.
     fn broken_are_due(&self) -> bool {
         let is_due = self.context.io.now() >= self.broken_due.get();
         if is_due {
@@ -361,7 +372,7 @@ impl House {
         is_due
     }
 
-    /// Drains these logs, a few at a time; the first error that is not a log's own is the result.
+    /// Drains the given logs, a few at a time. Returns the first error that is not confined to a single log.
     async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
         let drain = |this: Rc<Self>, log: SharedLog| async move {
             let result = drain::drain(&this.context.io, &log, &this.store.places).await;
@@ -372,8 +383,8 @@ impl House {
         self.on_each(list, self.store.descriptors.drains, drain).await.map(drop)
     }
 
-    /// Does `work` with each log, at most `at_once` at a time, and gives the results in the list's order. With an
-    /// error, the first of them, but not before all have ended.
+    /// Runs `work` on each log, at most `concurrency` at a time, and returns the results in list order. If any fails,
+    /// returns the first error after all have finished.
     async fn on_each<T, F>(
         self: &Rc<Self>,
         list: Vec<SharedLog>,
@@ -402,10 +413,11 @@ impl House {
         results.take().into_values().collect()
     }
 
-    /// Brings every log past the files before the current one, says so durably, and gives them back. A full disk may keep logs
-    /// in their files; the checkpoint is written all the same, for it lets old segments go, which makes room.
+    /// Empties all journal files before the current one by draining or copying forward, writes a checkpoint, and
+    /// releases those files. If a full disk prevents draining, the checkpoint is still written, because it allows old
+    /// segments to be deleted.
     ///
-    /// Gives what has kept logs in their files.
+    /// The inner result is the error, if any, that prevented draining.
     async fn make_checkpoint(self: &Rc<Self>, makes_room: bool) -> io::Result<io::Result<()>> {
         let target = self.context.journal.current_file_sequence();
         let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
@@ -443,19 +455,19 @@ impl House {
         Ok(drained)
     }
 
-    /// The oldest journal file that holds something which is in no segment: also of groups that were in flight when
-    /// the logs were looked at, and of logs that have grown since.
+    /// Returns the oldest journal file with data that is not yet in a segment. Includes commit groups still in flight,
+    /// and records appended since the logs were drained.
     fn oldest_needed_file(&self) -> Option<u64> {
         let logs = self.store.watched.busy();
         let needed = logs.iter().filter_map(|log| log.borrow().oldest_journal_file());
         needed.chain(self.context.journal.oldest_unsettled_file()).min()
     }
 
-    /// Puts what small logs have in old files into the journal once more; gives back those for which there
-    /// was no room.
+    /// Appends to the journal again the records that the `small` logs have in files before `target`. Returns the logs
+    /// that did not fit.
     async fn copy_forward(&self, small: Vec<SharedLog>, target: u64) -> Vec<SharedLog> {
         let mut without_room = Vec::new();
-        // More than that would be copied again and again where many logs get a little all the time.
+        // Copy at most one file's worth. Otherwise many slowly growing logs would be copied over and over.
         let mut left = self.context.journal.file_bytes() as usize;
         for log in small {
             let (chunks, cut) = (log.borrow().chunks_before_file(target), log.borrow().cut_number());
@@ -463,7 +475,7 @@ impl House {
             for chunk in chunks {
                 let is_too_much = chunk.bytes.len() > left && !log.borrow().is_broken();
                 copied = copied && !is_too_much && self.has_room_to_copy(&log, chunk.bytes.len()).await;
-                // What was cut off meanwhile does not come back.
+                // Do not bring back records that were truncated in the meantime.
                 if copied && log.borrow().cut_number() == cut {
                     log.borrow_mut().copy_forward(&self.context.journal, &chunk);
                     left = left.saturating_sub(chunk.bytes.len());
@@ -473,7 +485,7 @@ impl House {
                 without_room.push(log);
             }
         }
-        // With nothing in flight the bug would have nothing to be ahead of.
+        // This planted bug can only show while journal writes are in flight.
         if planted!(SnapshotHoldsCutOffBatch) {
             return without_room;
         }
@@ -481,8 +493,8 @@ impl House {
         without_room
     }
 
-    /// Whether a log's bytes can be put into the journal once more. What finds no segment is worth a wait and files of its
-    /// own: without its copy no later file could ever be used again.
+    /// Returns true if the journal has space to copy `len` bytes of the log forward. A log with an unwritable segment
+    /// waits longer and may use extra journal files, because without the copy no later journal file could be reused.
     async fn has_room_to_copy(&self, log: &SharedLog, len: usize) -> bool {
         let mut is_broken = log.borrow().is_broken();
         if planted!(UnwritablePartitionPinsJournal) {
@@ -506,17 +518,18 @@ impl House {
         futures_lite::future::or(room, late).await
     }
 
-    /// Flushes what was drained and writes a frame that says so. `replay_from` is the first journal file that
-    /// a replay then needs.
+    /// Flushes the drained segments and records that in a checkpoint frame. `replay_from` is the first journal file
+    /// that recovery will need afterwards.
     pub(crate) async fn write_checkpoint(self: &Rc<Self>, replay_from: u64) -> io::Result<()> {
-        let mut checkpoint = self.checkpoint.borrow_mut().take().expect("one checkpoint is written at a time");
+        let mut checkpoint = self.checkpoint.borrow_mut().take().expect("only one checkpoint may be written at a time");
         let began = self.context.io.now();
         let result = self.write_checkpoint_to(&mut checkpoint, replay_from).await;
         if result.is_ok() {
             self.context.io.stats().housekeeping.checkpoints.record(self.context.io.now().since(began));
             self.health.reserve().expect_checkpoint(checkpoint.snapshot_bytes());
         } else {
-            // What the logs think is written down may not be: the next one holds them all, in files of its own.
+            // The logs may now consider state checkpointed that was never written. Make the next checkpoint a full
+            // snapshot in new files.
             checkpoint.begin_anew();
         }
         *self.checkpoint.borrow_mut() = Some(checkpoint);
@@ -524,9 +537,9 @@ impl House {
     }
 
     async fn write_checkpoint_to(self: &Rc<Self>, checkpoint: &mut Checkpoint, replay_from: u64) -> io::Result<()> {
-        assert!(replay_from >= self.replay_from.get(), "a checkpoint needs no file that was given back");
-        // Of now: what begins a file meanwhile is replayed all the same, but a start that looked for it in vain would take it
-        // for lost.
+        assert!(replay_from >= self.replay_from.get(), "a checkpoint must not depend on a journal file that was already released");
+        // Evaluate this before any await. A journal file started in the meantime is replayed anyway, whereas recovery
+        // would report an expected but missing file as data loss.
         let is_end = replay_from > self.context.journal.current_file_sequence();
         let all = checkpoint.wants_snapshot();
         self.begun.update(|begun| begun + 1);
@@ -537,7 +550,7 @@ impl House {
         let pace = Pace::new(&self.context.io);
         for log in &changed {
             pace.spend(1).await;
-            assert!(!Watched::misses(&log.borrow()), "{}: the next checkpoint would not have it", log.borrow().id);
+            assert!(!Watched::misses(&log.borrow()), "{}: a changed log must be in the dirty set, or the next checkpoint would miss it", log.borrow().id);
             match drain::flushed(log, all) {
                 Some(record) => records.push(record),
                 None => open.push(log.clone()),
@@ -545,7 +558,8 @@ impl House {
         }
         let flush = |this: Rc<Self>, log| async move { this.flush(&log, all).await };
         records.extend(self.on_each(open, self.store.descriptors.flushes, flush).await?);
-        // Another task's flush of one of these segments may have failed meanwhile. Then ours was a retry, and proves nothing.
+        // Another task's flush of one of these segments may have failed meanwhile. A flush that succeeds after a failed
+        // one does not prove durability.
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
         }
@@ -591,7 +605,8 @@ impl House {
         assert!(self.context.stopping.get(), "appends must be stopped before the final drain");
         let busy = self.store.watched.busy();
         for log in &busy {
-            // Somebody may be removing its old files, or cutting it, which puts a part of it into the journal again.
+            // Wait for any file deletion or truncation in progress. A truncation appends part of the log to the journal
+            // again.
             let is_free = self
                 .store
                 .drained
@@ -601,7 +616,7 @@ impl House {
         self.drain_all(busy).await?;
         self.context.journal.idle_or(&self.context.failure).await;
         if self.oldest_needed_file().is_some() {
-            return Err(io::Error::other("some records are in the journal alone"));
+            return Err(io::Error::other("some records could not be written from the journal to their segments"));
         }
         let trim = |this: Rc<Self>, log: SharedLog| async move { drain::trim(&log, &this.store.places).await };
         let open = logs(&self.context.partitions.borrow()).into_iter().filter(|log| log.borrow().has_open_segment());
@@ -609,8 +624,8 @@ impl House {
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 
-    /// Waits until the journal has room, for what is written on a full disk too; false if the time is over, or the disk has
-    /// failed.
+    /// Waits until the journal has space for `len` bytes, even if the disk is full. Returns false on timeout or disk
+    /// failure.
     pub(in crate::shard) async fn wait_for_room(&self, len: usize, deadline: Instant) -> bool {
         self.bell.ring();
         let room = async {
@@ -628,7 +643,8 @@ impl House {
         or(room, or(late, failed)).await
     }
 
-    /// Lets a log begin where its topic's rules say; what cannot be said now is tried again later.
+    /// Advances a log's start offset as its retention settings require. With `now_ms` of `None`, only the size limit
+    /// applies. If the journal is full, a later call retries.
     pub(in crate::shard) fn give_up_old(&self, log: &SharedLog, now_ms: Option<i64>) {
         let mut state = log.borrow_mut();
         if state.is_deleted() {
@@ -636,7 +652,7 @@ impl House {
         }
         let start = state.start_to_keep(now_ms).filter(|_| self.context.takes_log_starts());
         if let Some(start) = start {
-            tracing::debug!(partition = %state.id, start, "records are given up");
+            tracing::debug!(partition = %state.id, start, "retention advanced the log start offset");
             state.advance_start(&self.context.journal, start);
         }
         if state.is_changed() {

@@ -12,18 +12,20 @@ use crate::io::Class;
 use crate::log::partition::{SharedLog, direct};
 use crate::shard::context::ShardContext;
 
-/// Large batches that go straight to their segments, of which the journal only has the place.
+/// State of the journal bypass: large batches are written directly to their segments, and the journal records only
+/// their location.
 pub(crate) struct PastJournal {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
-    /// Batches of at least so many bytes go there.
+    /// Batches of at least this many bytes bypass the journal.
     least_batch: usize,
-    /// Bytes that may have gone there since the last checkpoint; with more, large batches go to the journal until there is one.
+    /// Maximum bytes that may bypass the journal between two checkpoints. Beyond that, large batches go through the
+    /// journal until the next checkpoint.
     most_bytes: u64,
-    /// Bytes that have.
+    /// Bytes that have bypassed the journal since the last checkpoint.
     bytes: Cell<u64>,
-    /// Logs with batches on their way.
+    /// Number of logs with a direct segment write in progress.
     writers: Cell<usize>,
 }
 
@@ -61,12 +63,13 @@ impl PastJournal {
         self.writers.get() == 0
     }
 
-    /// From now on the log's appends go past the journal, until none waits.
+    /// Makes the log's appends bypass the journal, and spawns a writer task that runs until no batch is pending. Does
+    /// nothing if the bypass is already active.
     pub(in crate::shard) fn open_direct(self: &Rc<Self>, log: &SharedLog) {
         if !log.borrow_mut().open_direct() {
             return;
         }
-        // Housekeeping must watch the log from now on: its writer may begin a segment before any group of it is durable.
+        // Mark the log dirty now: its writer may create a segment before any of its commit groups is durable.
         self.store.watched.touch(log, &mut log.borrow_mut());
         self.writers.set(self.writers.get() + 1);
         let (this, log) = (self.clone(), log.clone());
@@ -86,12 +89,13 @@ impl PastJournal {
         });
     }
 
-    /// Whether more may go past the journal before the next checkpoint.
+    /// Returns true if more bytes may bypass the journal before the next checkpoint.
     fn may_have_extents(&self) -> bool {
         self.bytes.get() < self.most_bytes
     }
 
-    /// Whether a start would have much to read that has gone past the journal: as much as makes one of the journal's own.
+    /// Recounts the bytes that bypassed the journal, and returns true if recovery would have to read enough of them to
+    /// justify a checkpoint.
     pub(super) fn has_many_extents(&self) -> bool {
         let bytes: u64 = self.store.watched.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);

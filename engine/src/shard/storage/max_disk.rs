@@ -1,7 +1,8 @@
-//! `--max-disk`: before it is full the oldest records go, of topics that allow it.
+//! Enforces `--max-disk`: as usage nears the limit, the oldest segments are deleted from topics that allow it.
 //!
-//! The first shard asks the one with the oldest segment to give up some. It is told in the log what goes. Where nothing may go
-//! produce is refused until there is room again. How full disks are and who may fill them says `disk_quota.rs`.
+//! Shard 0 finds the shard with the oldest segment and asks it to delete segments. Every such deletion is logged. If
+//! nothing can be deleted, produce requests are rejected until space is available again. Measuring usage and granting
+//! space to producers is the job of the disk quota task.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,26 +17,27 @@ use crate::shard::message::{DiskReply, DiskRequest};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// How much of the disk a broker may take.
+/// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MaxDisk {
-    /// So many bytes for its records and journals.
+    /// Maximum total size of the broker's records and journals, in bytes.
     Bytes(u64),
-    /// So much of the filesystem of each data directory, in percent, whoever else has files there.
+    /// Maximum usage of each data directory's filesystem, in percent. Files of other programs count too.
     Percent(u8),
 }
 
 impl MaxDisk {
-    /// Whether anything but the journals has room within the bound. Otherwise all records that may go would.
+    /// Checks that the limit leaves space for records in addition to the journals. Otherwise every deletable record
+    /// would be deleted.
     ///
     /// # Errors
-    /// The sentence that says so.
+    /// A message for the operator if the limit is too small.
     pub(crate) fn check(self, journal_bytes: u64) -> Result<(), String> {
         let least = journal_bytes / LOW_WATER_PERCENT * 100;
         match self {
             MaxDisk::Bytes(most) if most <= least => Err(format!(
-                "--max-disk is {}MiB, and the journals of all cores take {}MiB of it: give much more than that, or a smaller \
-                 --journal",
+                "--max-disk is {}MiB, but the journals of all cores already need {}MiB; set --max-disk well \
+                 above that, or reduce --journal",
                 most >> 20,
                 journal_bytes >> 20
             )),
@@ -43,7 +45,7 @@ impl MaxDisk {
         }
     }
 
-    /// Of a filesystem of that size, how much may be taken before old records go.
+    /// Returns the usage, in bytes, above which old segments are deleted on a filesystem of size `bytes`.
     pub(super) fn low_water_of(self, bytes: u64) -> u64 {
         match self {
             MaxDisk::Percent(percent) => bytes / 100 * u64::from(percent) / 100 * LOW_WATER_PERCENT,
@@ -52,14 +54,14 @@ impl MaxDisk {
     }
 }
 
-/// Beyond this part of the bound, in percent, old records go.
+/// Old segments are deleted when usage exceeds this percentage of the limit.
 const LOW_WATER_PERCENT: u64 = 90;
-/// With less than this part of the bound left, in percent, there is no room.
+/// The limit counts as reached when no more than this percentage of it remains.
 const FULL_PERCENT: u64 = 1;
-/// A filesystem may take its time to tell that files are gone: so long nothing more goes.
+/// Pause between deletions on a disk, because a filesystem may be slow to report freed space.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What is remembered from one look to the next: of all data directories together, then of each disk.
+/// State kept between disk usage checks: one entry for the broker-wide limit, followed by one per disk.
 #[derive(Default)]
 pub(super) struct Watch(Vec<Standing>);
 
@@ -69,13 +71,13 @@ struct Standing {
     patient_until: Instant,
 }
 
-/// A bound, and what counts against it, in bytes.
+/// A disk usage limit and the usage counted against it, in bytes.
 struct Bounded<'a> {
     used: u64,
     most: u64,
-    /// What of it is given up already.
+    /// The part of `used` that is already pending deletion.
     going: u64,
-    /// The disk that it is about, if it is about one alone.
+    /// The disk that the limit applies to. `None` for the broker-wide limit.
     disk: Option<&'a Disk>,
 }
 
@@ -92,7 +94,7 @@ impl Bounded<'_> {
     }
 }
 
-/// A segment that may go.
+/// A segment that may be deleted to stay within the limit.
 struct Candidate {
     received_s: u32,
     bytes: u64,
@@ -106,7 +108,7 @@ pub(crate) struct MaxDiskEnforcer {
     store: Rc<LogStore>,
     router: Upcall<dyn RequestRouter>,
     max_disk: Option<MaxDisk>,
-    /// What the journals of all shards take.
+    /// Disk space used by the journals of all shards, in bytes.
     journal_bytes: u64,
 }
 
@@ -127,8 +129,8 @@ impl MaxDiskEnforcer {
         }
     }
 
-    /// Has old records go where the bound, or a disk, is nearly reached. Gives what producers may still fill within a bound in
-    /// bytes, and which data directories are full.
+    /// Deletes old segments where the limit or a disk's capacity is nearly reached. Returns the bytes that may still be
+    /// granted to producers under a byte limit, and for each data directory whether it is full.
     pub(super) async fn keep_to_bound(&self, watch: &mut Watch, uses: &[ShardUse], disks: &[Disk]) -> (u64, Vec<bool>) {
         let (going, promised) = disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.going, sum.1 + disk.promised));
         let used = uses.iter().map(|of_shard| of_shard.bytes).sum::<u64>() + going + self.journal_bytes;
@@ -145,12 +147,14 @@ impl MaxDiskEnforcer {
         (most.saturating_sub(used).saturating_sub(promised), are_full)
     }
 
-    /// Whether old records go for it now. Others may have gone just before, of which nobody knows yet what room that makes.
+    /// Enforces one limit, and returns true if it deleted segments. Deletes nothing if `already_deleted` is set,
+    /// because the space just freed for another limit has not been measured yet.
     async fn keep_one_to_bound(&self, bounded: &Bounded<'_>, standing: &mut Standing, have_others_gone: bool) -> bool {
         let Bounded { used, most, going, disk } = *bounded;
         let excess = used.saturating_sub(going).saturating_sub(most / 100 * LOW_WATER_PERCENT);
         let is_wanted = standing.is_full || disk.is_some_and(|disk| disk.is_wanted);
-        // Others may have taken what is within the bound: then old records go only for new ones.
+        // Other programs may have filled the disk while the broker is below its limit. In that case, delete old records
+        // only when new ones need the space.
         let is_due = self.max_disk.is_some() && is_wanted;
         let lacking = disk.filter(|_| is_due).map_or(0, |disk| disk.lacking().saturating_sub(going));
         let bytes = excess.max(lacking);
@@ -158,7 +162,7 @@ impl MaxDiskEnforcer {
         let data_dirs = disk.map_or_else(|| self.store.data_dirs.numbers(), |disk| disk.data_dirs.clone());
         let has_given_up = may_give_up && self.give_up_oldest(&data_dirs, bytes).await;
         if has_given_up && disk.is_some() {
-            // Of its own records the broker knows at once that they are gone.
+            // Only per-disk limits need the pause. The broker-wide count reflects a deletion immediately.
             standing.patient_until = self.context.io.now() + PATIENCE;
         }
         let something_goes =
@@ -181,21 +185,24 @@ impl MaxDiskEnforcer {
                 data_dirs,
                 used,
                 most,
-                "--max-disk is reached, and nothing may go: refusing produce until there is room. What is left is in the last \
-                 segment of its partition, or of topics that keep all. Delete topics or records, or raise the bound; with a \
-                 smaller segment.bytes there is always something that may go"
+                "--max-disk is reached and no segment can be deleted; rejecting produce requests until space \
+                 is available. The remaining data is in active segments or in topics exempt from deletion. \
+                 Delete topics or records, raise --max-disk, or reduce segment.bytes so that segments become \
+                 deletable sooner"
             ),
             (true, false) => tracing::error!(
                 data_dirs,
                 left = disk.map_or(0, Disk::left),
-                "the disk is full but for what is left to groups and to the journals: refusing produce to the partitions there until \
-                 there is room. Delete topics or records, or shorten their retention; --max-disk keeps it from running full"
+                "the disk is full except for the space reserved for coordinators and journals; rejecting \
+                 produce requests to its partitions until space is available. Delete topics or records, \
+                 shorten their retention, or set --max-disk to prevent this"
             ),
-            (false, _) => tracing::info!(data_dirs, "there is room on the disk again: taking produce"),
+            (false, _) => tracing::info!(data_dirs, "disk space is available again; accepting produce requests"),
         }
     }
 
-    /// Has the oldest segments of all shards in these data directories given up, as many as hold so many bytes; whether any were.
+    /// Deletes the oldest segments in `data_dirs`, across all shards, until `bytes` are released. Returns true if any
+    /// segment was deleted.
     async fn give_up_oldest(&self, data_dirs: &[usize], mut bytes: u64) -> bool {
         let mut has_any = false;
         while bytes > 0 {
@@ -209,7 +216,7 @@ impl MaxDiskEnforcer {
             }
             oldest.sort_unstable();
             let Some((_, shard)) = oldest.first().copied() else { break };
-            // Up to where another one's are older.
+            // Stop where another shard's oldest segment would be next.
             let newest_s = oldest.get(1).map_or(u32::MAX, |next| next.0);
             let request = DiskRequest::GiveUp { data_dirs: data_dirs.to_vec(), newest_s, bytes };
             match self.router.ask_of_disk(shard, request).await {
@@ -221,12 +228,14 @@ impl MaxDiskEnforcer {
         has_any
     }
 
-    /// How old the oldest segment is that may go, in seconds since 1970.
+    /// Returns the last append time of this shard's oldest deletable segment in `data_dirs`, in seconds since the Unix
+    /// epoch.
     pub(super) async fn oldest_in(&self, data_dirs: &[usize]) -> Option<u32> {
         self.candidates(data_dirs).await.into_iter().map(|candidate| candidate.received_s).min()
     }
 
-    /// Gives up the oldest segments, none of which holds anything newer; gives their bytes.
+    /// Deletes this shard's oldest segments in `data_dirs` until `bytes` are released, sparing those with records
+    /// received after `newest_s`. Returns the bytes released.
     pub(super) async fn give_up_in(&self, data_dirs: &[usize], newest_s: u32, bytes: u64) -> u64 {
         let mut candidates = self.candidates(data_dirs).await;
         candidates.retain(|candidate| candidate.received_s <= newest_s);
@@ -234,7 +243,7 @@ impl MaxDiskEnforcer {
         self.give_up_segments(candidates, bytes).await
     }
 
-    /// The sealed segments that may go: of each log all but the last one.
+    /// Returns the deletable segments in `data_dirs`. Only sealed segments qualify, never a log's active segment.
     async fn candidates(&self, data_dirs: &[usize]) -> Vec<Candidate> {
         let is_there = |partition: &Partition| data_dirs.contains(&partition.home().number());
         let may_go = |id: PartitionId| {
@@ -262,7 +271,7 @@ impl MaxDiskEnforcer {
         found
     }
 
-    /// Lets logs begin after these segments, until so many bytes are given up; gives how many are.
+    /// Advances log start offsets past `candidates` until at least `bytes` are released. Returns the bytes released.
     async fn give_up_segments(&self, candidates: Vec<Candidate>, bytes: u64) -> u64 {
         let mut given_up = 0;
         for Candidate { received_s, bytes: of_segment, end_offset, log } in candidates {
@@ -274,7 +283,7 @@ impl MaxDiskEnforcer {
                 continue;
             }
             let until_ms = i64::from(received_s) * 1000;
-            tracing::warn!(partition = %state.id, end_offset, bytes = of_segment, until_ms, "--max-disk: the records before this offset go");
+            tracing::warn!(partition = %state.id, end_offset, bytes = of_segment, until_ms, "deleting the records before end_offset to stay within --max-disk");
             state.advance_start(&self.context.journal, end_offset);
             self.store.watched.touch(&log, &mut state);
             self.store.watched.count(&mut state);

@@ -1,14 +1,16 @@
-//! Partitions that are gone, and their files.
+//! Removes the partitions of deleted topics, and their files.
 //!
-//! A log is dropped from memory first; then its directory gets a name that no topic can have, so that its own is free
-//! at once; when that is on stable storage, the change of topics is answered. The files are unlinked after it, which
-//! for many or large ones takes seconds. The invariant: what a crash leaves under such a name the next start removes.
+//! A log is first dropped from memory. Its directory is then renamed to a name that no topic can have, which frees the
+//! original name immediately. The metadata change completes once the rename is durable. The files are unlinked
+//! afterwards, which can take seconds for many or large files.
 //!
-//! In a cluster the metadata wait for that only so long, but for a new topic of the same name: a broker whose disk hangs has to learn
-//! what it leads, in order to hand that over.
+//! In a cluster, applying metadata waits only a limited time for the rename, unless a new topic reuses the name. A
+//! broker with a hung disk must still learn which partitions it leads, so that it can hand them over.
 //!
-//! A directory that cannot be renamed or unlinked costs itself alone: it stays until a start can remove it, and a new topic
-//! of that name has another one (see [`directory`]).
+//! A directory that cannot be renamed or unlinked affects nothing else. It stays until a later startup removes it, and
+//! a new topic of the same name uses a different directory (see [`directory`]).
+//!
+//! Invariant: a renamed directory left by a crash is removed at the next startup.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -30,19 +32,19 @@ use crate::metadata::image::Topic;
 use crate::protocol::Uuid;
 use crate::shard::context::ShardContext;
 
-/// What a directory's name begins with while it is being removed.
+/// Name prefix of a directory that is pending deletion.
 pub(crate) const DOOMED: &str = "@doomed-";
 
-/// So many batches that are in memory are dropped in one turn.
+/// Maximum number of in-memory batches of a deleted log that are freed before yielding.
 const CHUNKS_AT_ONCE: usize = 10_000;
 
-/// What is left to do for partitions that are gone.
+/// Outstanding cleanup work for removed partitions.
 pub(crate) struct Removal {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    /// Those that the checkpoint still names.
+    /// Removed partitions that the latest checkpoint still lists.
     removed: RefCell<Vec<PartitionId>>,
-    /// Whether the tail cache may hold something of some.
+    /// True if the tail cache may still hold batches of removed partitions.
     has_gone: Cell<bool>,
     /// Names of topics whose directories are being renamed.
     leaving: RefCell<BTreeSet<String>>,
@@ -98,7 +100,7 @@ impl Removal {
         self.context.io.spawn(Class::Foreground, async move {
             match this.set_all_aside(logs).await {
                 Ok(()) => names.iter().for_each(|name| drop(this.leaving.borrow_mut().take(name))),
-                Err(error) => this.context.failure.set(format!("the removal of a topic failed on disk: {error}")),
+                Err(error) => this.context.failure.set(format!("disk error while deleting a topic: {error}")),
             }
             this.left.ring();
         });
@@ -109,7 +111,7 @@ impl Removal {
         Ok(())
     }
 
-    /// Completes when no directory of a removed topic has the name of one of these.
+    /// Waits until no directory of a deleted topic still uses the name of one of `topics`.
     pub(in crate::shard) async fn names_are_free(&self, topics: impl Iterator<Item = &Arc<Topic>>) -> io::Result<()> {
         for topic in topics {
             let is_free = || (!self.leaving.borrow().contains(&topic.name)).then_some(Ok(()));
@@ -122,7 +124,7 @@ impl Removal {
         let (mut doomed, mut changed) = (Vec::with_capacity(logs.len()), BTreeSet::new());
         for (id, log) in logs {
             loop {
-                // The trim of its segment may begin between two turns.
+                // Check on every iteration: trimming of the active segment may start while this task yields.
                 self.store.drained.until(|| (!log.borrow().is_draining()).then_some(())).await;
                 if !log.borrow_mut().drop_chunks(CHUNKS_AT_ONCE) {
                     break;
@@ -139,7 +141,7 @@ impl Removal {
             let renamed = dir.with_file_name(format!("{id}-delete"));
             match self.despite_lacks(async || set_aside(&self.context.io, &dir, &renamed).await).await {
                 Ok(is_there) => {
-                    changed.insert(dir.parent().expect("a partition's directory is in a data directory").to_owned());
+                    changed.insert(dir.parent().expect("a partition directory must have a parent data directory").to_owned());
                     doomed.extend(is_there.then_some(renamed));
                 }
                 Err(error) => {
@@ -165,8 +167,8 @@ impl Removal {
         Ok(())
     }
 
-    /// Unlinks what has been renamed, for ever. What cannot be unlinked only takes room: it is tried again at the next
-    /// start.
+    /// Task that unlinks renamed directories. A failure only wastes space and is retried at the next startup. Never
+    /// returns.
     pub(in crate::shard) async fn unlink_doomed(self: Rc<Self>) {
         loop {
             let dir: PathBuf = self.bell.until(|| self.doomed.borrow_mut().pop_front()).await;
@@ -176,18 +178,18 @@ impl Removal {
         }
     }
 
-    /// See [`fault::despite_lacks`].
+    /// Runs `work`, retrying on resource exhaustion; see [`fault::despite_lacks`].
     async fn despite_lacks<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
         despite_lacks(&self.context.io, "the removal of a partition", work).await
     }
 }
 
 fn tell_left(dir: &Path, error: &io::Error) {
-    tracing::warn!("{} could not be removed ({error}): the next start tries it again", dir.display());
+    tracing::warn!("failed to delete {} ({error}); will retry at the next startup", dir.display());
 }
 
-/// Gives a partition's directory a name that no topic can have, so that its own is free at once; gives whether it is still
-/// there. On a full disk there may be no room for another name, and it goes on the spot, which makes room.
+/// Renames a partition directory for later deletion, which frees its name, and returns true. If the disk is too full
+/// even for a rename, deletes the directory immediately and returns false.
 async fn set_aside(io: &Io, dir: &Path, doomed: &Path) -> io::Result<bool> {
     match io.rename(dir, doomed).await {
         Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => directory::remove(io, dir).await.map(|()| false),
@@ -195,9 +197,10 @@ async fn set_aside(io: &Io, dir: &Path, doomed: &Path) -> io::Result<bool> {
     }
 }
 
-/// Renames a partition's directory, so that its name is free at once, and removes what is in it.
+/// Deletes a partition directory, renaming it first so that its name is free immediately.
 pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
-    // One that could not be removed may still have any name that says more. A topic's can be as long as names may be.
+    // Use a random name. A descriptive one could collide with a directory that failed to be deleted, or exceed the file
+    // name length limit.
     let doomed = data_dir.join(format!("{DOOMED}{:016x}", io.random_u64()));
     match set_aside(io, dir, &doomed).await? {
         true => finish(io, data_dir, &doomed).await,
@@ -205,14 +208,14 @@ pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -
     }
 }
 
-/// Removes what has been renamed. Its name may not be on stable storage: a part of its files is not to come back under the
-/// old one.
+/// Deletes a renamed directory. Makes the rename durable first, so that a crash cannot bring back a partial directory
+/// under the old name.
 pub(crate) async fn finish(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
     io.sync_dir(data_dir).await?;
     directory::remove(io, dir).await
 }
 
-/// Removes a directory and the files in it; it holds no directories.
+/// Removes a directory and its files. It must not contain subdirectories.
 pub(crate) async fn remove_dir_with_files(io: &Io, dir: &Path) -> io::Result<()> {
     for entry in io.read_dir(dir).await? {
         io.remove_file(&dir.join(entry.name)).await?;

@@ -1,6 +1,8 @@
-//! The newest batches of all logs, in memory: what is in no segment yet, and what readers may want again.
+//! Memory accounting and eviction for log tails: the most recent batches of each log, kept in memory because they are
+//! not in a segment yet or are likely to be read.
 //!
-//! Invariant: what is in no segment stays; of the rest as much goes as is more than the cache may hold.
+//! Invariant: undrained batches are never evicted. Drained batches are evicted as needed to stay within the cache
+//! budget.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,17 +16,17 @@ use crate::log::partition::tail_cache::TailCache;
 use crate::log::partition::undrained::UndrainedTotal;
 use crate::shard::context::ShardContext;
 
-/// Chunks of the cache that are looked at between two turns of others.
+/// Number of tail cache chunks examined before yielding.
 const CHUNKS_AT_ONCE: usize = 10_000;
 
 /// Keeps the tail cache within its memory budget and counts the bytes that are not yet drained to segments.
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
-    /// Bytes of all logs that are in no segment yet; with [`Tails::most_undrained`] of them appends wait.
+    /// Total bytes not yet written to segments. Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
     most_undrained: usize,
-    /// What the accounts are told: what is in no segment yet, and the rest of the cache.
+    /// Memory reservations for the undrained batches and for the rest of the cache.
     held: RefCell<[Reservation; 2]>,
 }
 
@@ -59,7 +61,7 @@ impl Tails {
         self.cache.borrow_mut().note(buffer, ends);
     }
 
-    /// Lets tails go that are more than the cache may hold, looking at `most` buffers.
+    /// Evicts drained batches while the tail cache is over budget, examining at most `max_buffers` buffers.
     pub(in crate::shard) fn evict(&self, most: usize) {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
@@ -70,7 +72,8 @@ impl Tails {
         self.count_tails();
     }
 
-    /// As [`Tails::evict`], of all of them, a few at a time.
+    /// Calls [`Shard::evict`] repeatedly, yielding in between, until the cache is within budget or all buffers were
+    /// examined.
     pub(super) async fn evict_all(&self) {
         let mut left = self.cache.borrow().len();
         while left > 0 {
@@ -84,7 +87,7 @@ impl Tails {
         self.count_tails();
     }
 
-    /// Forgets what the cache holds of partitions that are gone, a few at a time.
+    /// Drops the cached batches of removed partitions, yielding periodically.
     pub(super) async fn forget_gone_tails(&self) {
         let mut from = Some(0);
         while let Some(next) = from {
@@ -97,7 +100,8 @@ impl Tails {
         }
     }
 
-    /// Tells the accounts what the tails hold. They are bounded elsewhere: appends wait and the cache evicts.
+    /// Reports tail memory usage to the memory budget. The limits are enforced elsewhere, by append backpressure and
+    /// cache eviction.
     fn count_tails(&self) {
         let undrained = self.undrained.bytes();
         let [of_undrained, of_cache] = &mut *self.held.borrow_mut();
@@ -105,8 +109,8 @@ impl Tails {
         of_cache.hold(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
-    /// Whether there is memory for what is in no segment yet. Logs whose segment cannot be written may take the
-    /// tail cache's besides.
+    /// Returns true if undrained records are within their memory limit. Logs with an unwritable segment may
+    /// additionally use the tail cache's budget.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.most_undrained || undrained == 0
@@ -119,8 +123,9 @@ impl Tails {
     }
 }
 
-/// What tails may take: their own share, what is in no segment included, and a part of what others leave idle, up to as much
-/// again: where a core has less memory than the least, only tails get smaller, and the others' shares say nothing.
+/// Returns the byte budget for tails: the tail cache and undrained limits, plus part of the memory that other classes
+/// leave idle. The borrowed part is capped at the tail cache limit, because on a core with very little memory only that
+/// limit shrinks, and the other limits overstate what is available.
 fn of_tails(accounts: &Accounts) -> usize {
     let own = accounts.limit(Memory::TailCache);
     own + accounts.limit(Memory::Undrained) + (accounts.idle_bytes() / IDLE_PART_OF_TAILS).min(own)

@@ -14,7 +14,7 @@ fn new() -> SharePartition {
     SharePartition::load(1, 0, true, &[])
 }
 
-/// Acquires from batches as they would be read from `next_fetch_offset` on.
+/// Acquires from `batches` as if they had been read at `next_fetch_offset`.
 fn acquire_as(
     state: &mut SharePartition,
     now_ms: u64,
@@ -44,7 +44,7 @@ fn try_acknowledge(
     state.acknowledge(member, &RULES, acknowledgements).map_err(|refusal| refusal.0)
 }
 
-/// What is written: first, last, state, deliveries.
+/// Returns a write's batches as (first offset, last offset, state, delivery count).
 fn batches(write: &Write) -> Vec<(i64, i64, i8, i16)> {
     let batch = |batch: &write_share_group_state::StateBatch| {
         (batch.first_offset, batch.last_offset, batch.delivery_state, batch.delivery_count)
@@ -52,10 +52,10 @@ fn batches(write: &Write) -> Vec<(i64, i64, i8, i16)> {
     write.batches.iter().map(batch).collect()
 }
 
-/// Acknowledges, durably.
+/// Acknowledges a range and completes the write.
 fn acknowledge(state: &mut SharePartition, first: i64, last: i64, kinds: &[i8]) -> Vec<(i64, i64, i8, i16)> {
     let write = try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)]);
-    let write = write.expect("they are the member's").expect("there is something to write");
+    let write = write.expect("the member owns the records").expect("the acknowledgement produces a write");
     state.written(write.number);
     batches(&write)
 }
@@ -66,16 +66,16 @@ fn accepted_records_move_the_start_when_they_are_durable() {
     assert_eq!(acquire(&mut state, &[(0, 4), (5, 9)]), [(0, 9, 1)]);
     assert_eq!((state.next_fetch_offset(), state.start), (10, 0));
     let write =
-        try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]).expect("they are its own").expect("a write");
+        try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]).expect("the member owns the records").expect("the acknowledgement produces a write");
     assert_eq!((batches(&write), write.start_offset, write.state_epoch), (vec![(0, 9, 2, 1)], 0, 1));
-    assert_eq!(state.start, 0, "not before it is durable");
+    assert_eq!(state.start, 0, "the start offset waits for the write");
     assert!(!state.is_idle());
     let again = try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]);
-    assert_eq!(again, Err(ErrorCode::InvalidRecordState), "a change that is being written is not changed");
+    assert_eq!(again, Err(ErrorCode::InvalidRecordState), "records with a write in progress cannot be acknowledged");
     state.written(write.number);
     assert_eq!((state.start, state.next_fetch_offset()), (10, 10));
     assert!(state.is_idle());
-    assert_eq!(try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]), Ok(None), "that is over");
+    assert_eq!(try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]), Ok(None), "acknowledgements below the start offset are ignored");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_failed_write_takes_everything_back() {
     let mut state = new();
     acquire(&mut state, &[(0, 9)]);
     let write =
-        try_acknowledge(&mut state, "m", &[acknowledgement(2, 5, &[1, 2, 3, 0])]).expect("its own").expect("a write");
+        try_acknowledge(&mut state, "m", &[acknowledgement(2, 5, &[1, 2, 3, 0])]).expect("the member owns the records").expect("the acknowledgement produces a write");
     assert_eq!(batches(&write), [(2, 2, 2, 1), (3, 3, 0, 1), (4, 5, 4, 1)]);
     state.failed(write.number);
     assert_eq!((state.start, state.next_fetch_offset()), (0, 10));
@@ -104,13 +104,13 @@ fn released_records_are_given_out_one_by_one_and_at_last_given_up() {
     let not_his = try_acknowledge(&mut state, "m", &[acknowledgement(0, 4, &[1])]);
     assert_eq!(not_his, Err(ErrorCode::InvalidRecordState));
     let release = |state: &mut SharePartition, kind| {
-        let write = try_acknowledge(state, "n", &[acknowledgement(1, 2, &[kind])]).expect("its own").expect("a write");
+        let write = try_acknowledge(state, "n", &[acknowledgement(1, 2, &[kind])]).expect("the member owns the records").expect("the acknowledgement produces a write");
         state.written(write.number);
         batches(&write)
     };
     assert_eq!(release(&mut state, 2), [(1, 2, 0, 2)]);
     assert_eq!(acquire_as(&mut state, 0, "n", &[(0, 4)], 1000), [(1, 1, 3), (2, 2, 3)]);
-    assert_eq!(release(&mut state, 2), [(1, 2, 4, 3)], "after the third delivery they are archived");
+    assert_eq!(release(&mut state, 2), [(1, 2, 4, 3)], "the records are archived after the third delivery");
     assert_eq!(state.next_fetch_offset(), 5);
     acknowledge(&mut state, 0, 0, &[1]);
     assert_eq!(state.start, 3);
@@ -123,13 +123,13 @@ fn locks_end_and_a_member_that_leaves_gives_back_its_deliveries() {
     acquire_as(&mut state, 500, "n", &[(5, 9)], 1000);
     assert_eq!(state.next_deadline_ms(), Some(1000));
     assert_eq!(state.expire(999, &RULES), None);
-    let late = state.expire(1000, &RULES).expect("the first lock has ended");
+    let late = state.expire(1000, &RULES).expect("the first lock has expired");
     assert_eq!(batches(&late), [(0, 4, 0, 1)]);
-    assert_eq!(state.next_fetch_offset(), 10, "not before it is durable");
+    assert_eq!(state.next_fetch_offset(), 10, "redelivery waits for the write");
     assert_eq!(state.next_deadline_ms(), Some(1500));
     state.failed(late.number);
-    assert_eq!(state.next_fetch_offset(), 0, "whether it could be written or not");
-    let left = state.release("n", None, &RULES).expect("it had something");
+    assert_eq!(state.next_fetch_offset(), 0, "expired records become available even if the write fails");
+    let left = state.release("n", None, &RULES).expect("the member had acquired records");
     assert_eq!(batches(&left), [(5, 9, 0, 0)]);
     state.written(left.number);
     assert_eq!(state.release("n", None, &RULES), None);
@@ -140,7 +140,7 @@ fn locks_end_and_a_member_that_leaves_gives_back_its_deliveries() {
 fn acknowledgements_of_what_was_never_given_out_change_nothing() {
     let mut state = new();
     let refused = |state: &mut SharePartition, first, last, kinds: &[i8]| {
-        try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)]).expect_err("it is refused")
+        try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)]).expect_err("the acknowledgement is rejected")
     };
     assert_eq!(refused(&mut state, 0, 3, &[1]), ErrorCode::InvalidRecordState);
     acquire(&mut state, &[(2, 5)]);
@@ -149,7 +149,7 @@ fn acknowledgements_of_what_was_never_given_out_change_nothing() {
     assert_eq!(refused(&mut state, 6, 7, &[1]), ErrorCode::InvalidRequest);
     assert_eq!(refused(&mut state, 2, 5, &[4]), ErrorCode::InvalidRequest);
     assert_eq!(refused(&mut state, 2, 5, &[]), ErrorCode::InvalidRequest);
-    // The first run is right, the second is not: neither counts.
+    // The first range is valid and the second is not, so neither is applied.
     let half = [acknowledgement(2, 3, &[1]), acknowledgement(4, 9, &[1])];
     assert_eq!(try_acknowledge(&mut state, "m", &half), Err(ErrorCode::InvalidRequest));
     let twice = [acknowledgement(2, 3, &[1]), acknowledgement(3, 4, &[1])];
@@ -183,7 +183,7 @@ fn in_flight_records_are_bounded_but_what_came_back_is_given_out() {
     assert_eq!(acquire(&mut state, &[(0, 99)]), [(50, 50, 2)]);
     assert!(!state.can_acquire(&RULES));
     acknowledge(&mut state, 0, 0, &[1]);
-    assert!(state.can_acquire(&RULES), "the start has moved");
+    assert!(state.can_acquire(&RULES), "advancing the start offset frees in-flight capacity");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn what_is_recorded_is_taken_up_again_with_its_gaps() {
     let recorded = [batch(15, 19, 0, 1), batch(5, 9, 2, 1), batch(10, 12, 4, 3)];
     let mut state = SharePartition::load(7, 0, true, &recorded);
     assert_eq!((state.start, state.next_fetch_offset(), state.state_epoch), (0, 0, 7));
-    // 0 to 4 and 13, 14 had been given out when the broker went down.
+    // Offsets 0 to 4, 13 and 14 were acquired when the broker stopped.
     assert_eq!(acquire(&mut state, &[(0, 9), (10, 19), (20, 24)]), [(0, 4, 1), (13, 14, 1), (15, 19, 2), (20, 24, 1)]);
     acknowledge(&mut state, 0, 4, &[1]);
     assert_eq!(state.start, 13);
@@ -210,7 +210,7 @@ fn gaps_that_the_log_has_lost_are_passed_over() {
     let recorded =
         read_share_group_state::StateBatch { first_offset: 5, last_offset: 9, delivery_state: 0, delivery_count: 1 };
     let mut state = SharePartition::load(1, 0, true, &[recorded]);
-    // Nothing is left between 0 and 7.
+    // The log no longer has offsets 0 to 7.
     assert_eq!(acquire(&mut state, &[(8, 11)]), [(8, 8, 2), (9, 9, 2), (10, 11, 1)]);
     assert_eq!(state.start, 8);
 }
@@ -241,10 +241,10 @@ fn aborted_records_are_given_up_at_once() {
     let mut state = new();
     let fetched = Fetched { batches: &log[..2], hidden: &aborted, ..fetched };
     assert_eq!(state.acquire(0, "m", &RULES, &fetched), []);
-    assert_eq!(state.start, 10, "nobody will ever acknowledge them");
+    assert_eq!(state.start, 10, "aborted records need no acknowledgement");
 }
 
-/// Whatever members do, each record is in one member's hands at most, and what was accepted never comes back.
+/// Under random operations, a record has at most one owner and an accepted record is never redelivered.
 #[test]
 fn no_record_is_in_two_hands() {
     let mut bits = 11u64;
@@ -277,8 +277,8 @@ fn no_record_is_in_two_hands() {
                     for run in state.acquire(now_ms, member, &RULES, &fetched) {
                         assert!(run.deliveries <= RULES.max_deliveries);
                         for at in run.span.first..=run.span.last {
-                            assert_eq!(held.insert(at, member.to_owned()), None, "{at} is in somebody's hands");
-                            assert!(!done.contains(&at), "{at} was done with");
+                            assert_eq!(held.insert(at, member.to_owned()), None, "offset {at} is already acquired");
+                            assert!(!done.contains(&at), "offset {at} was already acknowledged or archived");
                         }
                     }
                 }
@@ -309,7 +309,7 @@ fn no_record_is_in_two_hands() {
                     let start = state.start;
                     state.written(write.number);
                     assert!(state.start >= start);
-                    assert!((start..state.start).all(|at| done.contains(&at)), "the start moves over what is done");
+                    assert!((start..state.start).all(|at| done.contains(&at)), "the start offset passes only completed records");
                 }
                 _ => {}
             }
@@ -338,16 +338,16 @@ fn what_a_member_got_by_another_connection_stays_its_own() {
     };
     give(&mut state, 0, 1);
     give(&mut state, 5, 2);
-    let freed = state.release("m", Some(1), &RULES).expect("it had something by that one");
+    let freed = state.release("m", Some(1), &RULES).expect("the member acquired records on connection 1");
     assert_eq!(freed.batches.iter().map(|batch| (batch.first_offset, batch.last_offset)).collect::<Vec<_>>(), [(0, 4)]);
 }
 
 #[test]
 fn where_a_new_group_begins_is_not_forgotten_before_it_is_recorded() {
     let mut state = SharePartition::load(1, 100, false, &[]);
-    assert!(!state.is_idle(), "a day later it would begin elsewhere");
+    assert!(!state.is_idle(), "unloading would lose the unpersisted start offset");
     acquire_as(&mut state, 0, "m", &[(100, 104)], 1000);
-    let write = state.release("m", None, &RULES).expect("it had something");
+    let write = state.release("m", None, &RULES).expect("the member had acquired records");
     state.written(write.number);
     assert!(state.is_idle());
 }

@@ -1,4 +1,4 @@
-//! A broker that does what its replicas say, and nothing else.
+//! A minimal broker that only carries out the decisions of its `Replica` state machines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,23 +21,23 @@ use super::net::{CONTROLLER, Content, Letter, Net};
 use super::{TOPIC, ms, partitions};
 use crate::through_a_frame;
 
-/// Records in one append, at most.
+/// Maximum number of records per append.
 const APPEND_RECORDS: i64 = 8;
-/// Short, so that many ISRs shrink.
+/// Short replication timeouts, so that ISRs shrink often.
 pub(super) const PATIENCE: Patience = Patience { lag: Duration::from_secs(1), retry: Duration::from_millis(200) };
 
 pub(super) struct Broker {
     pub id: i32,
     pub disk: Disk,
     pub running: Option<Running>,
-    /// What an earlier process has applied: a voter has it at its start.
+    /// The last image applied before a crash. Like a voter, the broker starts from it.
     last_image: Option<Arc<MetadataImage>>,
     pub troubles: Troubles,
-    /// Whether an operator has said that a disk which it lacks is lost.
+    /// Whether an operator has confirmed that a missing disk is permanently lost.
     pub is_disk_replaced: bool,
 }
 
-/// Until when each lasts.
+/// The end time of each fault injected into a broker.
 #[derive(Default)]
 pub(super) struct Troubles {
     pub pause: Instant,
@@ -49,14 +49,14 @@ pub(super) struct Troubles {
 pub(super) struct Running {
     pub process: Process,
     image: Arc<MetadataImage>,
-    /// By partition.
+    /// Replicas by partition index.
     replicas: BTreeMap<usize, (PartitionId, Replica)>,
     pub contacts: Contacts,
     nonce: u64,
     next_heartbeat: Instant,
-    /// When each broken link is there again.
+    /// Reconnect time of each broken link, by peer id.
     reconnects: BTreeMap<i32, Instant>,
-    /// What has come during a pause.
+    /// Messages received while the broker was paused.
     unread: Vec<Letter>,
     pub is_stopping: bool,
 }
@@ -93,7 +93,7 @@ impl Broker {
         self.replica(partition).zip(contacts).is_some_and(|(replica, contacts)| replica.takes_produce(now, contacts))
     }
 
-    /// Whether it has the disk of the process that is registered.
+    /// Returns true if the broker has the disk that its registered incarnation used.
     pub(super) fn has_own_disk(&self, image: &MetadataImage) -> bool {
         image.incarnation(self.id).is_some_and(|registered| self.disk.incarnations.contains(&registered))
     }
@@ -113,7 +113,7 @@ impl Broker {
             unread: Vec::new(),
             is_stopping: false,
         };
-        assert!(self.running.replace(running).is_none(), "a directory has one process");
+        assert!(self.running.replace(running).is_none(), "the broker is already running");
         self.last_image.clone().into_iter().for_each(|image| self.apply(image, net.now, judge));
     }
 
@@ -126,7 +126,7 @@ impl Broker {
         }
     }
 
-    /// Whatever its lease says: no record's safety may depend on that.
+    /// Appends a record if the broker considers itself leader. Ignores the lease, because safety must not depend on it.
     pub(super) fn produce(&mut self, partition: usize, net: &mut Net, judge: &mut Judge) -> bool {
         let replica =
             self.replica(partition).filter(|it| it.leader() == Some(self.id) && net.now >= self.troubles.pause);
@@ -175,7 +175,7 @@ impl Broker {
     }
 
     fn apply(&mut self, image: Arc<MetadataImage>, now: Instant, judge: &mut Judge) {
-        let running = self.running.as_mut().expect("it runs");
+        let running = self.running.as_mut().expect("the broker is running");
         let was_registered = running.is_registered();
         running.image = image.clone();
         if running.is_registered() && !was_registered {
@@ -198,7 +198,7 @@ impl Broker {
     }
 
     fn on_message(&mut self, from: Process, message: Message, net: &mut Net, judge: &mut Judge) {
-        let running = self.running.as_mut().expect("it runs");
+        let running = self.running.as_mut().expect("the broker is running");
         match message {
             Message::KeepAlive => running.contacts.on_keep_alive(net.now, from),
             Message::Answers(answers) => {
@@ -216,7 +216,7 @@ impl Broker {
                 };
                 let answers: Vec<_> = appends.into_iter().filter_map(answer).collect();
                 if !answers.is_empty() {
-                    self.running.as_ref().expect("it runs").send(from.broker, &Message::Answers(answers), net);
+                    self.running.as_ref().expect("the broker is running").send(from.broker, &Message::Answers(answers), net);
                 }
             }
         }
@@ -231,7 +231,7 @@ impl Broker {
         is_full: bool,
         judge: &mut Judge,
     ) -> Option<Answer> {
-        let replicas = &mut self.running.as_mut().expect("it runs").replicas;
+        let replicas = &mut self.running.as_mut().expect("the broker is running").replicas;
         let Some((_, replica)) = replicas.get_mut(&partition) else { return Some(append.refused(Hindrance::NotReady)) };
         let (log, mut batches) = (&mut self.disk.logs[partition], Bytes::from(chunks.concat()));
         loop {
@@ -242,14 +242,14 @@ impl Broker {
                     log.cut(at as usize);
                 }
                 Step::Take(from) => {
-                    assert_eq!(from, log.end(), "a log grows at its end");
+                    assert_eq!(from, log.end(), "an append must start at the log end offset");
                     batches.advance((from - append.from) as usize * size_of::<u64>());
                     for offset in from..append.to {
                         judge.on_append(partition, append.epoch, offset, log.append(append.epoch, batches.get_u64()));
                     }
                 }
-                step @ (Step::Empty(_) | Step::Inherit(_)) => unreachable!("nothing is given up here: {step:?}"),
-                Step::Contradicts(at) => panic!("S2: no cut at {at}, below the high watermark"),
+                step @ (Step::Empty(_) | Step::Inherit(_)) => unreachable!("the log start offset never advances in this test: {step:?}"),
+                Step::Contradicts(at) => panic!("S2: truncation at {at} is below the high watermark"),
                 Step::Answer(answer) => return Some(answer),
                 Step::Done => {
                     judge.on_event(partition, self.id, replica, log);
@@ -271,7 +271,7 @@ impl Broker {
 
     fn flush(&mut self, net: &mut Net, judge: &mut Judge) {
         let is_checkpoint = net.chance.below(20) == 0;
-        for (partition, (_, replica)) in &mut self.running.as_mut().expect("it runs").replicas {
+        for (partition, (_, replica)) in &mut self.running.as_mut().expect("the broker is running").replicas {
             let log = &mut self.disk.logs[*partition];
             if std::mem::replace(&mut log.durable, log.records.len()) < log.records.len() {
                 replica.on_durable(net.now, log.view());
@@ -281,9 +281,9 @@ impl Broker {
         }
     }
 
-    /// Sends all that replicas have to say.
+    /// Sends the replicas' pending responses, ISR changes and appends.
     fn replicate(&mut self, net: &mut Net) {
-        let (running, now) = (self.running.as_mut().expect("it runs"), net.now);
+        let (running, now) = (self.running.as_mut().expect("the broker is running"), net.now);
         let (mut appends, mut answers) = (BTreeMap::<i32, Vec<_>>::new(), BTreeMap::<i32, Vec<_>>::new());
         for (partition, (id, replica)) in &mut running.replicas {
             let log = &self.disk.logs[*partition];

@@ -1,4 +1,4 @@
-//! What a broker has when it starts.
+//! The state of a test broker that survives a restart.
 
 use engine::log::{CompactionBounds, LeaderEpochs};
 use engine::protocol::Uuid;
@@ -7,9 +7,9 @@ use engine::replication::{Committed, LogView};
 #[derive(Clone)]
 pub(super) struct Disk {
     pub directory_id: Uuid,
-    /// The last one that is known to be registered, and all since.
+    /// The last incarnation known to be registered, followed by all later ones.
     pub incarnations: Vec<Uuid>,
-    /// By partition.
+    /// Logs by partition index.
     pub logs: Vec<Log>,
 }
 
@@ -23,7 +23,7 @@ impl Disk {
 
 #[derive(Clone)]
 pub(super) struct Log {
-    /// Each with a digest of it and of all before it.
+    /// Each record's value, with a digest of the log up to and including that record.
     pub records: Vec<(u64, u64)>,
     pub durable: usize,
     epochs: LeaderEpochs,
@@ -40,12 +40,12 @@ impl Log {
         self.records.len() as i64
     }
 
-    /// Of the first so many records; `None` if it has fewer.
+    /// Returns the digest of the first `count` records, or `None` if the log is shorter.
     pub(super) fn digest(&self, count: usize) -> Option<u64> {
         count.checked_sub(1).map_or(Some(0), |last| Some(self.records.get(last)?.1))
     }
 
-    /// Gives the digest with it.
+    /// Appends a record and returns the log's new digest.
     pub(super) fn append(&mut self, epoch: i32, value: u64) -> u64 {
         let before = self.records.last().map_or(0, |(_, digest)| *digest);
         let digest = (before.rotate_left(23) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);

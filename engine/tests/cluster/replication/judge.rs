@@ -1,4 +1,4 @@
-//! The invariants of the model `replication`, by their numbers there.
+//! Checks the invariants of the `replication` model. Assertion messages use the model's numbering.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,13 @@ use super::broker::Broker;
 use super::disk::Log;
 use super::partitions;
 
-/// What leaders have committed of a partition since one unclean election: each record's digest, and the epoch that did it first.
+/// The records committed in a partition since an unclean election: each record's digest and the leader epoch that first
+/// committed it.
 #[derive(Default)]
 struct Committed(Vec<(u64, i32)>);
 
 impl Committed {
-    /// Whether the log begins with the first so many.
+    /// Returns true if `log` starts with the first `count` committed records.
     fn begins(&self, log: &Log, count: usize) -> bool {
         count == 0 || self.0.get(count - 1).is_some_and(|(digest, _)| log.digest(count) == Some(*digest))
     }
@@ -27,19 +28,19 @@ impl Committed {
 
 #[derive(Default)]
 pub(super) struct Judge {
-    /// By partition and unclean epoch.
+    /// Committed records by partition and epoch of the last unclean election.
     committed: BTreeMap<(usize, i32), Committed>,
     /// The digest of a log up to a record, by partition, the record's epoch and its offset.
     written: BTreeMap<(usize, i32, i64), u64>,
-    /// By partition and epoch.
+    /// The leader's id by partition and leader epoch.
     leaders: BTreeMap<(usize, i32), i32>,
-    /// Partitions to which something has happened since the last look, and the image then.
+    /// Partitions changed since the last check. `seen_offset` is the image offset at that check.
     changed: BTreeSet<usize>,
     seen_offset: i64,
 }
 
 impl Judge {
-    /// Records that were committed, in all.
+    /// Returns the total number of committed records.
     pub(super) fn acknowledged(&self) -> usize {
         self.committed.values().map(|committed| committed.0.len()).sum()
     }
@@ -49,22 +50,23 @@ impl Judge {
         assert_eq!(first, digest, "S5: logs of partition {partition} have epoch {epoch} at {offset}, and differ");
     }
 
-    /// One without a seat may follow a deposed leader for a while, and cut what was committed without it.
+    /// Checks S2: committed records are never truncated. Records committed in a later epoch are exempt, because a
+    /// replica outside the ISR and ELR may still follow a deposed leader.
     pub(super) fn on_cut(&mut self, partition: usize, replica: &Replica, log: &Log, at: usize) {
         let committed = self.committed.entry((partition, replica.committed().unclean_epoch)).or_default();
         let is_wrong = committed.begins(log, at + 1) && committed.0[at].1 <= replica.epoch();
-        assert!(!is_wrong, "S2: partition {partition} is cut at {at}, which is committed");
+        assert!(!is_wrong, "S2: partition {partition} was truncated at committed offset {at}");
         self.changed.insert(partition);
     }
 
-    /// A replica has been told something.
+    /// Checks a replica's invariants after it has handled an event.
     pub(super) fn on_event(&mut self, partition: usize, broker: i32, replica: &Replica, log: &Log) {
         self.changed.insert(partition);
         let (epoch, known) = (replica.epoch(), replica.committed());
         let committed = self.committed.entry((partition, known.unclean_epoch)).or_default();
         let visible = replica.visible_end(log.view()).map(|end| end as usize);
         if replica.leader() == Some(broker) {
-            assert_eq!(*self.leaders.entry((partition, epoch)).or_insert(broker), broker, "S8: two leaders");
+            assert_eq!(*self.leaders.entry((partition, epoch)).or_insert(broker), broker, "S8: two leaders in one epoch");
             let (had, has) = (committed.0.len(), known.high_watermark as usize);
             assert!(
                 committed.begins(log, had.min(has)),
@@ -74,20 +76,20 @@ impl Judge {
             let inherited = committed.before(epoch);
             assert!(
                 committed.begins(log, inherited),
-                "S3: leader {broker} of partition {partition} lacks what is committed"
+                "S3: leader {broker} of partition {partition} is missing committed records"
             );
             assert!(
                 visible.is_none_or(|end| end >= inherited),
-                "S7: the end that partition {partition} shows goes back"
+                "S7: the visible end offset of partition {partition} moved backwards"
             );
         }
         assert!(
             committed.begins(log, visible.unwrap_or(0)),
-            "S6: {broker} shows of partition {partition} what is not committed"
+            "S6: broker {broker} exposes uncommitted records of partition {partition}"
         );
     }
 
-    /// What has to hold between the brokers and the newest image.
+    /// Checks the invariants that relate the brokers to the latest metadata image.
     pub(super) fn look(&mut self, image: &MetadataImage, brokers: &[Broker]) {
         let is_new = std::mem::replace(&mut self.seen_offset, image.offset) != image.offset;
         let changed = std::mem::take(&mut self.changed);
@@ -103,12 +105,12 @@ impl Judge {
             let (id, log, all) = (broker.id, &broker.disk.logs[partition], committed.0.len());
             if state.seats().any(|seat| seat == id) && broker.has_own_disk(image) {
                 let has_all = log.durable >= all && committed.begins(log, all);
-                assert!(has_all, "S4: {id} lacks what is committed of partition {partition}: {state:?}");
+                assert!(has_all, "S4: broker {id} is missing committed records of partition {partition}: {state:?}");
             }
             let commits = |it: &&Replica| it.epoch() == state.leader_epoch && it.has_enough_replicas();
             if let Some(leader) = broker.replica(partition).filter(commits) {
                 let waits_for_all = state.seats().all(|seat| leader.awaited().any(|awaited| awaited == seat));
-                assert!(waits_for_all, "S9: {id} does not wait for all seats of partition {partition}: {state:?}");
+                assert!(waits_for_all, "S9: leader {id} does not wait for all electable replicas of partition {partition}: {state:?}");
             }
         }
     }

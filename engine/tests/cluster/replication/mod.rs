@@ -1,7 +1,8 @@
-//! A controller and its brokers, with the engine's own decisions and frames between them.
+//! Tests a controller and its brokers using the engine's real state machines and frame encoding.
 //!
-//! The quorum is one list of images here, and a log a list of numbers. `nemesis.rs` draws faults, `scenarios.rs` has those that chance
-//! hardly reaches, and `judge.rs` looks at a partition whenever something has happened to it.
+//! The quorum is reduced to one sequence of images, and a log to a list of numbers. `nemesis` injects random faults,
+//! `scenarios` covers cases that random runs rarely reach, and `checker` verifies a partition's invariants after every
+//! event that affects it.
 
 mod broker;
 mod disk;
@@ -28,7 +29,7 @@ use quorum::Quorum;
 const TOPIC: &str = "t";
 const TICK: Duration = Duration::from_millis(5);
 
-/// The one topic's partitions in an image.
+/// Returns the partitions of the test topic in `image`.
 fn partitions(image: &MetadataImage) -> impl Iterator<Item = (PartitionId, &PartitionState)> {
     let topic = image.topic(TOPIC).into_iter();
     topic.flat_map(|topic| (0..).map(|partition| PartitionId { topic_id: topic.id, partition }).zip(&topic.partitions))
@@ -37,13 +38,13 @@ fn partitions(image: &MetadataImage) -> impl Iterator<Item = (PartitionId, &Part
 struct Cluster {
     net: Net,
     quorum: Quorum,
-    /// Their ids count from 1.
+    /// The brokers, indexed by broker id minus 1.
     brokers: Vec<Broker>,
     judge: Judge,
 }
 
 impl Cluster {
-    /// So many brokers, and a topic with a partition on each of these lists.
+    /// Starts `brokers` brokers and creates a topic with one partition per assignment in `replicas`.
     fn new(seed: u64, brokers: i32, replicas: &[Vec<i32>], min_insync_replicas: u64) -> Cluster {
         let mut net = Net::new(seed);
         let brokers = (1..=brokers).map(|id| Broker::new(id, replicas.len(), &mut net)).collect();
@@ -80,29 +81,29 @@ impl Cluster {
     }
 
     fn state(&self, partition: usize) -> &PartitionState {
-        partitions(self.quorum.image()).nth(partition).expect("there is such a partition").1
+        partitions(self.quorum.image()).nth(partition).expect("the partition exists").1
     }
 
     fn start(&mut self, id: i32) {
         self.brokers[id as usize - 1].start(&mut self.net, &mut self.judge);
     }
 
-    /// Its disk keeps what was durable, and any more.
+    /// Crashes a broker. Its logs keep all durable records and a random prefix of the rest.
     fn crash(&mut self, id: i32) {
         self.brokers[id as usize - 1].crash(&mut self.net);
     }
 
-    /// The controller finds that its ports refuse connections.
+    /// Reports to the controller that connections to broker `id` are refused.
     fn refuse(&mut self, id: i32) {
         self.quorum.on_refused(id);
     }
 
-    /// Gives the broker a record, which it takes if it thinks that it leads.
+    /// Produces one record to broker `id`. Returns true if the broker considers itself leader and appends it.
     fn produce(&mut self, id: i32, partition: usize) -> bool {
         self.brokers[id as usize - 1].produce(partition, &mut self.net, &mut self.judge)
     }
 
-    /// As an operator does.
+    /// Sends an admin request to the controller and checks the invariants.
     fn ask(&mut self, request: ControllerRequest) -> ControllerReply {
         let reply = self.quorum.decide(&request, &mut self.net);
         self.judge.look(self.quorum.image(), &self.brokers);
@@ -132,18 +133,18 @@ impl Cluster {
         }
     }
 
-    /// Gives how long it took.
+    /// Runs until `condition` holds and returns the elapsed time. Panics after `max`.
     fn wait_for(&mut self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
         let began = self.now();
         while !has_come(self) {
             let states = || partitions(self.quorum.image()).collect::<Vec<_>>();
-            assert!(self.now().since(began) < most, "in vain for {what}: {:?}", states());
+            assert!(self.now().since(began) < most, "timed out waiting for {what}: {:?}", states());
             self.tick();
         }
         self.now().since(began)
     }
 
-    /// Whether all replicas are in sync, and show all of their leaders' logs.
+    /// Returns true if every replica is in sync and exposes its leader's entire log to consumers.
     fn is_whole(&self) -> bool {
         partitions(self.quorum.image()).enumerate().all(|(partition, (_, state))| {
             let end = || self.broker(state.leader).disk.logs[partition].end();

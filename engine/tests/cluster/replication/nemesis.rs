@@ -1,4 +1,4 @@
-//! Lives of two to five brokers under faults, of which each seed draws some kinds and leaves out the others.
+//! Runs two to five brokers under random faults. Each seed enables a random subset of the fault kinds.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const FAULTS: usize = 40;
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Kill,
-    /// Nothing tells the controller but the lease.
+    /// A crash that the controller detects only through lease expiry.
     Vanish,
     BlankDisk,
     OlderDisk,
@@ -30,7 +30,7 @@ enum Fault {
     StalledDisk,
     FullDisk,
     StalledMetadata,
-    /// The ports of a broker that lives refuse connections.
+    /// Connections to a broker are refused although it is running.
     Refusal,
     ControllerFailover,
     PreferredElection,
@@ -66,9 +66,9 @@ struct Life {
     cluster: Cluster,
     chance: Chance,
     partitions: usize,
-    /// When those start that are down.
+    /// Restart time of each stopped broker.
     starts: BTreeMap<i32, Instant>,
-    /// Copies of disks, each from a time when its broker was down.
+    /// Disk backups by broker id, each taken while the broker was down.
     copies: BTreeMap<i32, Disk>,
 }
 
@@ -105,7 +105,7 @@ impl Life {
         Life { cluster, chance, partitions, starts: BTreeMap::new(), copies: BTreeMap::new() }
     }
 
-    /// A partition is given a record in one of so many ticks.
+    /// Advances the cluster, producing to each partition once per `ticks_per_record` ticks on average.
     fn run_for(&mut self, milliseconds: u64, rarely: u64) {
         let end = self.cluster.now() + ms(milliseconds);
         while self.cluster.now() < end {
@@ -121,7 +121,7 @@ impl Life {
         }
     }
 
-    /// Mostly short, sometimes longer than a lease.
+    /// Returns a random duration in ms: usually short, sometimes longer than a lease.
     fn some_ms(&mut self) -> u64 {
         let most = [50, 500, 1_500, 4_000][self.chance.below(4) as usize];
         1 + self.chance.below(most)
@@ -188,7 +188,8 @@ impl Life {
         self.cluster.brokers.iter_mut().for_each(|broker| broker.troubles = Default::default());
     }
 
-    /// L1: all are back. An operator is needed only where every seat has lost its disk.
+    /// Checks L1: the cluster recovers once all brokers are back. An unclean election is needed only if every electable
+    /// replica lost its disk.
     fn heal(&mut self) {
         self.end_faults();
         self.run_for(7_000, 50);
@@ -197,7 +198,7 @@ impl Life {
                 self.cluster.elect(ElectionType::Unclean, partition);
             }
         }
-        self.cluster.wait_for("all to be in sync", ms(20_000), Cluster::is_whole);
+        self.cluster.wait_for("all replicas to be in sync", ms(20_000), Cluster::is_whole);
         for partition in 0..self.partitions {
             let leader = self.cluster.state(partition).leader;
             assert!(self.cluster.broker(leader).takes_produce(partition, self.cluster.now()));
@@ -206,13 +207,14 @@ impl Life {
         self.cluster.wait_for("one more record", ms(1_000), Cluster::is_whole);
     }
 
-    /// L3: all lose their power, and some never return. Where one returns that had a seat and has its disk, somebody leads.
+    /// Checks L3: after a total power loss from which only some brokers return, a partition gets a leader if an
+    /// electable replica returns with its disk.
     fn start_cold(&mut self) {
         self.end_faults();
         self.strike(Fault::PowerLoss);
         self.starts.retain(|_, _| self.chance.below(2) == 0);
         self.cluster.net.lose_all();
-        // What the controller had heard before, it may still act on.
+        // Let the controller act on messages received before the power loss.
         self.cluster.run_for(ms(20));
         let image = self.cluster.quorum.image().clone();
         let returns = |id: i32| self.starts.contains_key(&id) && self.cluster.broker(id).has_own_disk(&image);
@@ -222,12 +224,12 @@ impl Life {
             let state = self.cluster.state(partition);
             let leads =
                 state.leader > 0 && self.cluster.broker(state.leader).takes_produce(partition, self.cluster.now());
-            assert!(leads, "L3: nobody leads partition {partition}: {state:?}");
+            assert!(leads, "L3: partition {partition} has no leader: {state:?}");
         }
     }
 }
 
-/// Gives how many records were committed, and how many entries of metadata.
+/// Runs one seed. Returns the numbers of committed records and metadata entries.
 fn live_and_count(seed: u64) -> (usize, u64) {
     let mut life = Life::new(seed);
     let mut kinds: Vec<Fault> = ALL.into_iter().filter(|_| life.chance.below(2) == 0).collect();

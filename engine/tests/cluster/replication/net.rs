@@ -1,4 +1,4 @@
-//! The clock, chance, and what is under way.
+//! The test network: a clock, a random number generator and the messages in flight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use engine::replication::message::Message;
 use super::ms;
 use crate::chance::Chance;
 
-/// In the place of a broker's id.
+/// The controller's address, used in place of a broker id.
 pub(super) const CONTROLLER: i32 = 0;
 
 #[derive(Clone)]
 pub(super) enum Content {
-    /// Between brokers.
+    /// A replication message between brokers.
     Frame(Sender, Message),
-    /// The connection to the sender has lost something.
+    /// The connection to the sender broke and lost a message.
     Broken,
-    /// When it left.
+    /// A broker heartbeat and its send time.
     Heartbeat(Heartbeat, Instant),
-    /// With the nonce that it echoes.
+    /// A broker registration and the nonce it echoes.
     Register(Box<Registration>, u64),
     Alter(PartitionId, IsrChange),
     AlterRefused(PartitionId, IsrChange),
-    /// From the controller: its nonce, and if it answers an unfenced broker's heartbeat, when that left.
+    /// The controller's nonce. A response to an unfenced broker's heartbeat also carries that heartbeat's send time.
     Nonce(u64, Option<Instant>),
     Image(Arc<MetadataImage>),
 }
@@ -46,14 +46,15 @@ pub(super) struct Letter {
 pub(super) struct Net {
     pub now: Instant,
     pub chance: Chance,
-    /// Of a thousand letters so many come once more, seconds later: also when their senders are dead.
+    /// Messages per thousand that are delivered again up to 4 s later, even if the sender has crashed.
     pub copies: u64,
-    /// What this names is put aside.
+    /// Selects the messages to hold back in `held`.
     pub holds: fn(&Letter) -> bool,
     pub held: Vec<Letter>,
     under_way: BTreeMap<(Instant, u64), Letter>,
     sent: u64,
-    /// By (from, to): until when all is lost, how many ms a letter takes at most, when the last one arrives.
+    /// End time of each link's outage, keyed by (from, to). The next two maps hold its maximum delay and latest
+    /// delivery time.
     cut_until: BTreeMap<(i32, i32), Instant>,
     pub delay_ms: BTreeMap<(i32, i32), u64>,
     last_at: BTreeMap<(i32, i32), Instant>,
@@ -79,7 +80,7 @@ impl Net {
         random_id(&mut || self.chance.below(u64::MAX))
     }
 
-    /// Loses all that goes that way for so many ms.
+    /// Drops all messages from `from` to `to` for the given time.
     pub(super) fn cut(&mut self, from: i32, to: i32, milliseconds: u64) {
         self.cut_until.insert((from, to), self.now + ms(milliseconds));
     }
@@ -111,7 +112,7 @@ impl Net {
         self.post(at, letter);
     }
 
-    /// Both ends learn of it, if it was an append or an answer.
+    /// Drops a message. For appends and their responses, both ends see a broken connection.
     pub(super) fn lose(&mut self, letter: &Letter) {
         if matches!(letter.content, Content::Frame(_, Message::Appends(_) | Message::Answers(_))) {
             for (from, to) in [(letter.from, letter.to), (letter.to, letter.from)] {
@@ -120,7 +121,7 @@ impl Net {
         }
     }
 
-    /// What was put aside arrives, and nothing more is.
+    /// Delivers the held messages and stops holding new ones.
     pub(super) fn release(&mut self) {
         self.holds = |_| false;
         std::mem::take(&mut self.held).into_iter().for_each(|letter| self.post(self.now, letter));

@@ -1,4 +1,4 @@
-//! The active controller, whose records are committed at once.
+//! A stand-in for the quorum: an active controller whose records commit immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use super::net::{CONTROLLER, Content, Letter, Net};
 pub(super) struct Quorum {
     controller: Controller,
     sessions: Sessions,
-    /// The nonce that all have been sent.
+    /// The nonce last sent to all brokers.
     announced: Option<u64>,
-    /// So many entries were committed.
+    /// Number of committed metadata entries.
     pub entries: u64,
 }
 
 impl Quorum {
     pub(super) fn new(net: &mut Net) -> Quorum {
-        let controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the defaults"));
+        let controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
         let sessions = Sessions::new(net.now, Timing::default());
         let mut quorum = Quorum { controller, sessions, announced: None, entries: 0 };
         quorum.fail_over(net, false);
@@ -34,13 +34,13 @@ impl Quorum {
         self.controller.image()
     }
 
-    /// Another voter takes over: one that has heard the same, or one that has just started, from a snapshot.
+    /// Fails over to a voter with the same session state or, if `has_just_started`, to one restored from a snapshot.
     pub(super) fn fail_over(&mut self, net: &mut Net, has_just_started: bool) {
         self.sessions.resign();
         if has_just_started {
             let image = self.image().clone();
-            self.controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the defaults"));
-            self.controller.apply(&image.to_records(), image.offset).expect("a snapshot fits");
+            self.controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
+            self.controller.apply(&image.to_records(), image.offset).expect("the snapshot applies to an empty image");
             assert_eq!(*self.image(), image);
             self.sessions = Sessions::new(net.now, Timing::default());
         }
@@ -56,14 +56,14 @@ impl Quorum {
         self.sessions.on_refused(image, broker, image.incarnation(broker).unwrap_or_default());
     }
 
-    /// What is applied has been through its bytes.
+    /// Handles a request and applies the resulting records after encoding and decoding them.
     pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> ControllerReply {
         let random = &mut || net.chance.below(u64::MAX);
         let Decision { records, reply, .. } = block_on(self.controller.handle(request, random, &Pace::default()));
         if !records.is_empty() {
-            let read = MetadataRecord::decode_all(encode_all(&records)).expect("they are records");
+            let read = MetadataRecord::decode_all(encode_all(&records)).expect("encoded records decode");
             assert_eq!(read, records);
-            self.controller.apply(&read, self.image().offset + read.len() as i64).expect("they fit");
+            self.controller.apply(&read, self.image().offset + read.len() as i64).expect("the records apply to the current image");
             self.entries += 1;
             self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Image(self.image().clone())));
         }
@@ -76,7 +76,7 @@ impl Quorum {
             Content::Heartbeat(heartbeat, sent) => {
                 self.sessions.on_heartbeat(net.now, &image, heartbeat);
                 let is_alive = !image.is_fenced(from) && image.incarnation(from) == Some(heartbeat.incarnation);
-                let nonce = self.sessions.nonce().expect("it is active");
+                let nonce = self.sessions.nonce().expect("the controller is active");
                 net.send(CONTROLLER, from, Content::Nonce(nonce, is_alive.then_some(sent)));
                 net.send(CONTROLLER, from, Content::Image(image));
             }
@@ -91,7 +91,7 @@ impl Quorum {
                     net.send(CONTROLLER, from, Content::AlterRefused(id, change));
                 }
             }
-            _ => unreachable!("that is for brokers"),
+            _ => unreachable!("the controller received a message meant for brokers"),
         }
     }
 
@@ -100,7 +100,7 @@ impl Quorum {
             let ControllerReply::Pending(Ok(pending)) = self.decide(&request, net) else { unreachable!("{request:?}") };
             self.sessions.on_pending(pending);
         }
-        let nonce = self.sessions.nonce().expect("it is active");
+        let nonce = self.sessions.nonce().expect("the controller is active");
         if self.announced.replace(nonce) != Some(nonce) {
             self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Nonce(nonce, None)));
         }

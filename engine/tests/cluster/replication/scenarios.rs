@@ -1,4 +1,4 @@
-//! What chance hardly reaches, and what an operator is promised in time.
+//! Replication scenarios that random runs rarely reach, and tests of the failover time guarantees.
 
 use engine::controller::ControllerRequest;
 use engine::controller::brokers::{Fencing, Registration};
@@ -14,7 +14,7 @@ use super::{Cluster, ms};
 
 const FOR_EVER: u64 = 1_000_000;
 
-/// One partition on all brokers, which the first leads, with a record.
+/// Starts a cluster with one partition on all brokers, led by broker 1, and commits one record.
 fn cluster(brokers: i32, min_insync_replicas: u64) -> Cluster {
     let mut cluster = Cluster::new(1, brokers, &[(1..=brokers).collect()], min_insync_replicas);
     cluster.commit(1);
@@ -58,10 +58,10 @@ impl Cluster {
         });
     }
 
-    /// The broker is out of the ISR and has caught up, and the request to add it is put aside.
+    /// Restarts broker `id` and runs until the leader requests its return to the ISR. That request is held back.
     fn hold_expansion(&mut self, id: i32) {
         self.kill(id);
-        self.wait_for("its removal", ms(100), |it| !it.state(0).isr.contains(&id));
+        self.wait_for("the broker to leave the ISR", ms(100), |it| !it.state(0).isr.contains(&id));
         self.net.holds = |letter| matches!(letter.content, Content::Alter(..));
         self.start(id);
         self.wait_for("a request", ms(1_000), |it| !it.net.held.is_empty());
@@ -77,7 +77,7 @@ fn the_death_of_a_leader_is_one_entry_after_one_round_trip() {
     assert_eq!((&cluster.state(0).isr[..], cluster.quorum.entries), (&[2, 3][..], entries + 1));
     cluster.commit(2);
     cluster.start(1);
-    cluster.wait_for("its return", ms(200), Cluster::is_whole);
+    cluster.wait_for("the broker to rejoin the ISR", ms(200), Cluster::is_whole);
     cluster.elect(ElectionType::Preferred, 0);
     cluster.commit(1);
 }
@@ -105,7 +105,7 @@ fn a_follower_tells_a_leader_that_the_controller_cannot_reach() {
     let mut cluster = cluster(3, 2);
     cluster.part(1, CONTROLLER);
     cluster.wait_for("a new leader", ms(2_050), |it| it.produces_at(2));
-    cluster.wait_for("the old one to stop", ms(20), |it| !it.produces_at(1));
+    cluster.wait_for("the old leader to stop", ms(20), |it| !it.produces_at(1));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_slow_follower_leaves_the_isr_but_not_below_its_minimum() {
     assert_eq!(cluster.state(0).isr, [1, 2, 3]);
     cluster.run_for(PATIENCE.lag - ms(50));
     assert_eq!(cluster.state(0).isr, [1, 3]);
-    // Who can take its place does.
+    // Once broker 2 catches up, it replaces the lagging broker 3 in the ISR.
     cluster.broker_mut(2).troubles = Default::default();
     cluster.wait_for_isr(&[1, 2]);
     cluster.commit(1);
@@ -143,8 +143,8 @@ fn a_follower_with_a_full_disk_is_not_waited_for() {
     cluster.produce(1, 0);
     cluster.wait_for("a commit", ms(60), |it| it.broker(1).visible_end(0) == Some(2));
     let entries = cluster.quorum.entries;
-    cluster.wait_for("its return", ms(3_500), Cluster::is_whole);
-    assert_eq!(cluster.quorum.entries, entries + 1, "it does not come and go meanwhile");
+    cluster.wait_for("the broker to rejoin the ISR", ms(3_500), Cluster::is_whole);
+    assert_eq!(cluster.quorum.entries, entries + 1, "the ISR must not flap while the disk is full");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_blank_disk_that_would_empty_a_last_seat_waits_for_an_operator() {
     cluster.start(1);
     cluster.run_for(ms(5_000));
     assert_eq!((cluster.state(0).leader, &cluster.state(0).isr[..]), (NO_LEADER, &[1][..]));
-    // It was only not mounted.
+    // The original disk returns, as if it had only been unmounted.
     cluster.crash(1);
     cluster.broker_mut(1).disk = own;
     cluster.start(1);
@@ -217,13 +217,13 @@ fn a_follower_that_has_answered_before_its_leader_knew_its_process_answers_again
     cluster.part(2, 1);
     cluster.kill(1);
     cluster.wait_for("a new leader", ms(100), |it| it.produces_at(2));
-    // So the first probe of this epoch arrives, and no link has broken.
+    // Hold the first probe of the new epoch, so that it arrives later without any link breaking.
     cluster.net.heal();
     cluster.net.holds = |letter| matches!(letter.content, Content::Frame(..)) && letter.from == 2;
     cluster.kill(2);
     cluster.run_for(ms(100));
     cluster.start(2);
-    cluster.wait_for("it to lead again", ms(1_000), |it| it.produces_at(2));
+    cluster.wait_for("broker 2 to lead again", ms(1_000), |it| it.produces_at(2));
     cluster.run_for(ms(50));
     cluster.broker_mut(2).troubles.stalled_metadata = cluster.now() + ms(1_000);
     cluster.start(1);
@@ -261,11 +261,11 @@ fn a_seat_is_kept_only_with_all_directories_as_the_registered_process_left_them(
     assert!(succeeds(&[one, other], &[(one, &[old, new]), (other, &[old, new]), (blank, &[new])]));
     assert!(!succeeds(&[one, other], &[(one, &[old, new]), (other, &[new])]));
     assert!(!succeeds(&[one, other], &[(one, &[old, new]), (blank, &[new])]));
-    assert!(succeeds(&[], &[(one, &[old, new])]), "a broker that was alone");
+    assert!(succeeds(&[], &[(one, &[old, new])]), "a former single-node broker must stay electable");
     assert!(!succeeds(&[], &[(blank, &[new])]));
 }
 
-/// (b) of the model's list.
+/// Case (b) of the replication model: a delayed ISR expansion must not admit a broker that has since lost its disk.
 #[test]
 fn a_request_to_add_a_broker_is_not_taken_for_its_blank_successor() {
     let mut cluster = cluster(3, 2);
@@ -280,7 +280,7 @@ fn a_request_to_add_a_broker_is_not_taken_for_its_blank_successor() {
     cluster.commit(1);
 }
 
-/// (c).
+/// Case (c) of the replication model: a duplicate of a rejected ISR change must not succeed later.
 #[test]
 fn a_copy_of_a_refused_request_finds_a_newer_partition_epoch() {
     let mut cluster = cluster(3, 1);
@@ -297,7 +297,7 @@ fn a_copy_of_a_refused_request_finds_a_newer_partition_epoch() {
     assert_eq!(cluster.state(0).isr, [1, 2]);
 }
 
-/// (q): the leader and its follower lose their power, and the leader never returns.
+/// Case (q) of the replication model: the leader and its follower lose power, and the leader never returns.
 #[test]
 fn a_dead_leaders_request_takes_no_seat_that_is_pending() {
     let mut cluster = cluster(2, 1);
@@ -313,22 +313,22 @@ fn a_dead_leaders_request_takes_no_seat_that_is_pending() {
     cluster.wait_for("a leader", ms(5_000), |it| it.produces_at(2));
 }
 
-/// (a): the leader of a middle epoch sends to one that has led a later one, and has just started again.
+/// Case (a) of the replication model: a deposed leader's append reaches a just-restarted broker that led a later epoch.
 #[test]
 fn a_process_that_is_not_registered_follows_nobody() {
     let mut cluster = cluster(3, 1);
-    // 2 has a record of epoch 0 that 3 lacks.
+    // Broker 2 gets a record of epoch 0 that broker 3 does not have.
     cluster.part(1, 3);
     cluster.produce(1, 0);
     cluster.run_for(ms(50));
     cluster.net.holds = |letter| letter.from == 3 && matches!(letter.content, Content::Frame(..));
     cluster.broker_mut(2).troubles.pause = cluster.now() + ms(100);
     cluster.kill(1);
-    cluster.wait_for("3 to lead", ms(100), |it| it.produces_at(3));
+    cluster.wait_for("broker 3 to lead", ms(100), |it| it.produces_at(3));
     cluster.run_for(ms(200));
     cluster.kill(3);
-    cluster.wait_for("2 to commit it", ms(200), |it| it.produces_at(2) && it.broker(2).visible_end(0) == Some(2));
-    // It has checkpointed nothing.
+    cluster.wait_for("broker 2 to commit the record", ms(200), |it| it.produces_at(2) && it.broker(2).visible_end(0) == Some(2));
+    // Broker 2 restarts without a checkpointed high watermark.
     cluster.crash(2);
     cluster.broker_mut(2).disk.logs[0].checkpointed = Committed::NOTHING;
     cluster.part(2, CONTROLLER);
@@ -338,7 +338,8 @@ fn a_process_that_is_not_registered_follows_nobody() {
     assert_eq!(cluster.broker(2).disk.logs[0].end(), 2);
 }
 
-/// (n).
+/// Case (n) of the replication model: a follower learns of an unclean election from an append, before the metadata
+/// arrives.
 #[test]
 fn an_unclean_leaders_append_tells_of_it_before_the_metadata() {
     let mut cluster = cluster(2, 1);
@@ -356,7 +357,7 @@ fn an_unclean_leaders_append_tells_of_it_before_the_metadata() {
 }
 
 impl Cluster {
-    /// As when others have echoed that have no replica here.
+    /// Fences a broker as if only brokers without a replica of this partition had echoed the nonce.
     fn fence_without_witness(&mut self, id: i32) {
         let fencing = Fencing { brokers: [(id, Fence::Refused)].into(), ..Default::default() };
         self.ask(ControllerRequest::FenceBrokers(fencing));
@@ -370,8 +371,8 @@ fn planted_bugs_are_found() {
     let scenarios: [(&str, fn()); 6] = [
         ("unclean", an_unclean_leaders_append_tells_of_it_before_the_metadata),
         ("late registration", a_registration_that_is_delayed_past_a_newer_one_costs_no_seat),
-        ("blank successor", a_request_to_add_a_broker_is_not_taken_for_its_blank_successor),
-        ("refused copy", a_copy_of_a_refused_request_finds_a_newer_partition_epoch),
+        ("empty successor", a_request_to_add_a_broker_is_not_taken_for_its_blank_successor),
+        ("rejected duplicate", a_copy_of_a_refused_request_finds_a_newer_partition_epoch),
         ("dead leader's request", a_dead_leaders_request_takes_no_seat_that_is_pending),
         ("unregistered", a_process_that_is_not_registered_follows_nobody),
     ];

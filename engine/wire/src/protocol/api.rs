@@ -1,7 +1,7 @@
-//! The APIs: which keys and versions there are, and which header goes with each.
+//! Kafka API keys, their supported versions, and their header versions.
 //!
-//! The table is generated from `schema/api.schema`: what an Apache Kafka 4.1 broker serves to
-//! clients. Does not know which of them this broker advertises; that is the server's choice.
+//! The table is generated from `api.schema`, and lists the APIs that an Apache Kafka 4.1 broker serves to clients. The
+//! server decides which of them to advertise.
 
 use std::ops::RangeInclusive;
 
@@ -18,19 +18,19 @@ struct ApiInfo {
 }
 
 impl ApiKey {
-    /// The API with the key, if there is one.
+    /// Returns the API with the numeric `key`, or `None` if the key is unknown.
     pub fn from_code(key: i16) -> Option<ApiKey> {
         let place = *PLACE.get(usize::try_from(key).ok()?)?;
         ApiKey::ALL.get(usize::from(place)).copied()
     }
 
-    /// The key as requests carry it.
+    /// Returns the numeric API key used in request headers.
     pub fn code(self) -> i16 {
         self as i16
     }
 
     fn info(self) -> &'static ApiInfo {
-        let key = usize::try_from(self.code()).expect("keys are not negative");
+        let key = usize::try_from(self.code()).expect("API keys are never negative");
         &INFO[usize::from(PLACE[key])]
     }
 
@@ -44,9 +44,9 @@ impl ApiKey {
         self.info().min..=self.info().max
     }
 
-    /// The versions to put in an ApiVersions answer. They are [`ApiKey::versions`], but for Produce:
-    /// its versions 0 to 2 are named and not served, since librdkafka takes their absence for a
-    /// broker without compression (KAFKA-18659).
+    /// Returns the versions to list in an ApiVersions response. These equal [`ApiKey::versions`] except for Produce,
+    /// whose versions 0 to 2 are advertised but not supported: without them librdkafka disables compression
+    /// (KAFKA-18659).
     pub fn advertised_versions(self) -> RangeInclusive<i16> {
         match self {
             ApiKey::Produce => 0..=self.info().max,
@@ -64,8 +64,8 @@ impl ApiKey {
         if self.is_flexible(version) { 2 } else { 1 }
     }
 
-    /// The version of the response header: 1 where the response is flexible, else 0. ApiVersions
-    /// always answers with 0, because a client reads it before it knows what the broker speaks.
+    /// Returns the response header version: 1 for flexible versions, otherwise 0. ApiVersions always uses 0, because
+    /// the client parses it before knowing which versions the broker supports.
     pub fn response_header_version(self, version: i16) -> i16 {
         i16::from(self != ApiKey::ApiVersions && self.is_flexible(version))
     }

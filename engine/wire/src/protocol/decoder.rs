@@ -1,81 +1,80 @@
-//! Reads Kafka's primitive types from a slice.
+//! Decodes the Kafka protocol's primitive types from a byte slice.
 //!
-//! Invariant: nothing a client writes makes the decoder panic, read past the slice, or reserve
-//! memory out of proportion to it. Every length is held against the bytes that remain before
-//! anything is reserved, and one message may hold at most [`MAX_ELEMENTS`] array elements.
-//! Does not know which message it reads.
+//! Invariant: no input makes the decoder panic, read out of bounds or allocate memory out of proportion to the input.
+//! Every length is checked against the remaining bytes before allocating, and a message may contain at most
+//! [`MAX_ELEMENTS`] array elements.
 
 use std::borrow::Cow;
 
 use super::types::{Blob, Records, Str, Uuid};
 
-/// The most array elements, of all arrays together, that one message may hold. A frame of 100 MiB
-/// of nothing but tiny elements would otherwise grow some tenfold when decoded.
+/// Maximum total number of array elements in one message. Without this limit, a 100 MiB frame of tiny elements would
+/// grow about tenfold when decoded.
 pub const MAX_ELEMENTS: usize = 1 << 20;
 
 /// The longest string Kafka reads or writes, in bytes (`MessageDataGenerator`: 0x7fff).
 pub const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
-/// Why bytes are not the message they should be. All are the client's fault; Kafka closes the
-/// connection on each.
+/// An error in decoding a message. All variants mean that the client sent invalid data, and Kafka closes the connection
+/// in each case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end before the value does.
-    #[error("needs {wanted} bytes where {remaining} remain")]
+    /// The input ends in the middle of a value.
+    #[error("message is truncated: expected {wanted} more bytes but only {remaining} remain")]
     Truncated {
-        /// Bytes the value takes.
+        /// Number of bytes that the value requires.
         wanted: usize,
-        /// Bytes there are.
+        /// Number of bytes left in the input.
         remaining: usize,
     },
     /// Bytes are left over after the message.
-    #[error("{0} bytes after the end of the message")]
+    #[error("{0} unexpected bytes after the end of the message")]
     TrailingBytes(usize),
     /// A length below −1.
     #[error("negative length {0}")]
     NegativeLength(i64),
     /// An array claims more elements than its bytes can hold.
-    #[error("an array of {claimed} elements in {remaining} bytes")]
+    #[error("array length {claimed} is too large for the remaining {remaining} bytes")]
     ArrayTooLong {
-        /// Elements claimed.
+        /// The declared number of elements.
         claimed: usize,
-        /// Bytes there are.
+        /// Number of bytes left in the input.
         remaining: usize,
     },
     /// The arrays of the message hold more than [`MAX_ELEMENTS`] elements.
     #[error("more than {MAX_ELEMENTS} array elements in one message")]
     TooManyElements,
     /// A string longer than [`MAX_STRING_BYTES`].
-    #[error("a string of {0} bytes")]
+    #[error("a string of {0} bytes exceeds the protocol limit of 32767 bytes")]
     StringTooLong(usize),
     /// A string that is not UTF-8.
     #[error("a string is not UTF-8")]
     NotUtf8,
-    /// A null where the version allows none.
+    /// A null in a field that is not nullable in this version.
     #[error("null in a field that cannot be null")]
     UnexpectedNull,
-    /// A varint longer than its type.
-    #[error("a varint of more than 32 bits")]
+    /// A varint that does not fit in 32 bits.
+    #[error("a varint exceeds 32 bits")]
     VarintTooLong,
     /// A tagged field whose value does not fill its declared size.
     #[error("a tagged field does not have its declared size")]
     TaggedFieldSize,
-    /// A version of the message that is not decodable.
-    #[error("{name} has no version {version}")]
+    /// The message version is not supported.
+    #[error("unsupported version {version} of {name}")]
     UnsupportedVersion {
-        /// The message.
+        /// The name of the message type.
         name: &'static str,
-        /// The version asked for.
+        /// The requested version.
         version: i16,
     },
-    /// A key for which there is no API.
-    #[error("there is no API with key {0}")]
+    /// The API key is unknown.
+    #[error("unknown API key {0}")]
     UnknownApiKey(i16),
 }
 
-/// A cursor over one message.
+/// A cursor for decoding one message.
 ///
-/// `flexible` in its methods tells whether the message's version writes lengths as varints (KIP-482).
+/// The `flexible` argument of its methods selects the compact encoding, with varint lengths (KIP-482).
 #[derive(Debug, Clone)]
 pub struct Decoder<'a> {
     rest: &'a [u8],
@@ -90,7 +89,7 @@ impl<'a> Decoder<'a> {
         Decoder { rest: bytes, elements_left: MAX_ELEMENTS }
     }
 
-    /// The same for who wants to know whether there are more than so many elements in the message's arrays.
+    /// Creates a decoder that fails with `TooManyElements` if the message has more than `max` array elements in total.
     pub fn with_elements(bytes: &'a [u8], most: usize) -> Self {
         Decoder { rest: bytes, elements_left: most }
     }
@@ -100,7 +99,7 @@ impl<'a> Decoder<'a> {
         self.rest
     }
 
-    /// Ends the reading: an error if bytes are left.
+    /// Checks that all input has been consumed.
     pub fn finish(&self) -> Decoded<()> {
         match self.rest.len() {
             0 => Ok(()),
@@ -108,7 +107,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The next `count` bytes.
+    /// Reads the next `count` bytes.
     pub fn take(&mut self, count: usize) -> Decoded<&'a [u8]> {
         let truncated = DecodeError::Truncated { wanted: count, remaining: self.rest.len() };
         let (head, tail) = self.rest.split_at_checked(count).ok_or(truncated)?;
@@ -123,47 +122,47 @@ impl<'a> Decoder<'a> {
         Ok(*head)
     }
 
-    /// A byte; anything but 0 is true.
+    /// Reads a one-byte boolean. Any nonzero value is true.
     pub fn bool(&mut self) -> Decoded<bool> {
         Ok(self.take_array::<1>()? != [0])
     }
 
-    /// One byte.
+    /// Reads an `i8`.
     pub fn i8(&mut self) -> Decoded<i8> {
         self.take_array().map(i8::from_be_bytes)
     }
 
-    /// Two bytes, big-endian, as everything that follows.
+    /// Reads a big-endian `i16`.
     pub fn i16(&mut self) -> Decoded<i16> {
         self.take_array().map(i16::from_be_bytes)
     }
 
-    /// Two bytes, unsigned: a port.
+    /// Reads a big-endian `u16`, as used for ports.
     pub fn u16(&mut self) -> Decoded<u16> {
         self.take_array().map(u16::from_be_bytes)
     }
 
-    /// Four bytes.
+    /// Reads a big-endian `i32`.
     pub fn i32(&mut self) -> Decoded<i32> {
         self.take_array().map(i32::from_be_bytes)
     }
 
-    /// Eight bytes.
+    /// Reads a big-endian `i64`.
     pub fn i64(&mut self) -> Decoded<i64> {
         self.take_array().map(i64::from_be_bytes)
     }
 
-    /// Eight bytes, IEEE 754.
+    /// Reads a big-endian IEEE 754 `f64`.
     pub fn f64(&mut self) -> Decoded<f64> {
         self.take_array().map(f64::from_be_bytes)
     }
 
-    /// Sixteen bytes.
+    /// Reads a 16-byte UUID.
     pub(crate) fn uuid(&mut self) -> Decoded<Uuid> {
         self.take_array().map(Uuid)
     }
 
-    /// An unsigned varint of at most 32 bits, seven to a byte, low ones first.
+    /// Reads an unsigned varint of at most 32 bits (seven bits per byte, least significant first).
     pub(crate) fn uvarint(&mut self) -> Decoded<u32> {
         let mut value = 0u32;
         for shift in [0, 7, 14, 21, 28] {
@@ -179,7 +178,7 @@ impl<'a> Decoder<'a> {
         Err(DecodeError::VarintTooLong)
     }
 
-    /// A length that `fixed` reads in inflexible versions; `None` is null.
+    /// Reads a length prefix: a varint if `flexible`, otherwise by calling `fixed`. Returns `None` for null.
     fn length(&mut self, flexible: bool, fixed: fn(&mut Self) -> Decoded<i64>) -> Decoded<Option<usize>> {
         let length = match flexible {
             true => i64::from(self.uvarint()?) - 1,
@@ -191,7 +190,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// A string or null.
+    /// Reads a nullable string.
     pub(crate) fn nullable_string(&mut self, flexible: bool) -> Decoded<Option<Str<'a>>> {
         let Some(length) = self.length(flexible, |d| d.i16().map(i64::from))? else {
             return Ok(None);
@@ -203,7 +202,7 @@ impl<'a> Decoder<'a> {
         Ok(Some(Cow::Borrowed(text)))
     }
 
-    /// A string.
+    /// Reads a non-null string.
     pub fn string(&mut self, flexible: bool) -> Decoded<Str<'a>> {
         self.nullable_string(flexible)?.ok_or(DecodeError::UnexpectedNull)
     }
@@ -213,27 +212,28 @@ impl<'a> Decoder<'a> {
         length.map(|length| self.take(length)).transpose()
     }
 
-    /// Bytes or null.
+    /// Reads a nullable byte string.
     pub(crate) fn nullable_bytes(&mut self, flexible: bool) -> Decoded<Option<Blob<'a>>> {
         Ok(self.nullable_slice(flexible)?.map(Cow::Borrowed))
     }
 
-    /// Bytes.
+    /// Reads a non-null byte string.
     pub fn bytes(&mut self, flexible: bool) -> Decoded<Blob<'a>> {
         self.nullable_bytes(flexible)?.ok_or(DecodeError::UnexpectedNull)
     }
 
-    /// Record batches or null; what is in them is not looked at.
+    /// Reads a nullable records field without parsing the batches.
     pub(crate) fn nullable_records(&mut self, flexible: bool) -> Decoded<Option<Records<'a>>> {
         Ok(self.nullable_slice(flexible)?.map(Records::Borrowed))
     }
 
-    /// Record batches; what is in them is not looked at.
+    /// Reads a non-null records field without parsing the batches.
     pub fn records(&mut self, flexible: bool) -> Decoded<Records<'a>> {
         self.nullable_records(flexible)?.ok_or(DecodeError::UnexpectedNull)
     }
 
-    /// An array or null, whose elements `read` reads and take at least `least` bytes each.
+    /// Reads a nullable array, calling `read` for each element. Each element occupies at least `min_element_size`
+    /// bytes.
     pub(crate) fn nullable_array<T>(
         &mut self,
         flexible: bool,
@@ -250,7 +250,8 @@ impl<'a> Decoder<'a> {
         Ok(Some(elements))
     }
 
-    /// An array, whose elements `read` reads and take at least `least` bytes each.
+    /// Reads a non-null array, calling `read` for each element. Each element occupies at least `min_element_size`
+    /// bytes.
     pub fn array<T>(
         &mut self,
         flexible: bool,
@@ -273,7 +274,7 @@ impl<'a> Decoder<'a> {
         Ok(Some(claimed))
     }
 
-    /// A struct or null: a byte, negative for null, goes before it.
+    /// Reads a nullable struct, which is preceded by a byte that is negative for null.
     pub(crate) fn nullable_struct<T>(&mut self, read: impl FnOnce(&mut Self) -> Decoded<T>) -> Decoded<Option<T>> {
         match self.i8()? {
             ..0 => Ok(None),
@@ -281,7 +282,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The tag of the next tagged field, and where it ends: a mark for [`Decoder::skip_to`] and
+    /// Reads the header of a tagged field. Returns the tag, and the field's end for [`Decoder::skip_to`] and
     /// [`Decoder::expect_at`].
     pub(crate) fn tag(&mut self) -> Decoded<(u32, TaggedEnd)> {
         let tag = self.uvarint()?;
@@ -292,13 +293,13 @@ impl<'a> Decoder<'a> {
         Ok((tag, TaggedEnd(left)))
     }
 
-    /// Passes over a tagged field that this side does not know.
+    /// Skips to the end of an unknown tagged field.
     pub(crate) fn skip_to(&mut self, end: TaggedEnd) {
         let skipped = self.rest.len().saturating_sub(end.0);
         self.rest = &self.rest[skipped..];
     }
 
-    /// An error unless the tagged field was read to its very end.
+    /// Checks that the decoder is exactly at the end of the tagged field.
     pub(crate) fn expect_at(&self, end: TaggedEnd) -> Decoded<()> {
         match self.rest.len() == end.0 {
             true => Ok(()),
@@ -306,7 +307,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Passes over a buffer of tagged fields none of which is known.
+    /// Skips an entire tagged fields section.
     pub(crate) fn skip_tagged_fields(&mut self) -> Decoded<()> {
         for _ in 0..self.uvarint()? {
             let (_, end) = self.tag()?;
@@ -316,7 +317,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// Where a tagged field ends: the bytes that remain after it.
+/// The end of a tagged field, expressed as the number of input bytes that follow it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaggedEnd(usize);
 

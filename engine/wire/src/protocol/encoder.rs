@@ -1,9 +1,9 @@
-//! Writes Kafka's primitive types.
+//! Encodes the Kafka protocol's primitive types.
 //!
-//! Invariant: the output is the message in order, and record chunks in it are the very [`Bytes`]
-//! that were put in: they are never copied. What cannot be written (a null where none may be, a
-//! string past the limit, a version that is not there) is remembered and told once, by
-//! [`Encoder::finish`]; so a message is never sent half right. Does not know which message it writes.
+//! Invariants:
+//! - Record chunks are never copied: the output contains the same [`Bytes`] that were passed in, in message order.
+//! - A partly valid message is never sent. The first error (an illegal null, an overlong string, an unsupported
+//!   version) is stored and returned by [`Encoder::finish`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -11,64 +11,64 @@ use super::decoder::MAX_STRING_BYTES;
 use super::message::Message;
 use super::types::{Records, Shared, Uuid};
 
-/// Why a message could not be written. Each is a fault of who built the message.
+/// An error in encoding a message. All variants indicate a bug in the code that built the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// A null in a field that this version cannot say null in.
-    #[error("{0} is null where the version allows none")]
+    /// A null in a field that is not nullable in this version.
+    #[error("{0} must not be null in this message version")]
     UnexpectedNull(&'static str),
     /// A string longer than [`MAX_STRING_BYTES`].
-    #[error("a string of {0} bytes")]
+    #[error("a string of {0} bytes exceeds the protocol limit of 32767 bytes")]
     StringTooLong(usize),
     /// Bytes, an array or a frame whose length does not fit an int32.
     #[error("a length of {0} does not fit an int32")]
     LengthTooLarge(usize),
-    /// A version the message does not have.
-    #[error("{name} has no version {version}")]
+    /// The message version is not supported.
+    #[error("unsupported version {version} of {name}")]
     UnsupportedVersion {
-        /// The message.
+        /// The name of the message type.
         name: &'static str,
-        /// The version asked for.
+        /// The requested version.
         version: i16,
     },
 }
 
-/// Bytes reserved for the small parts of a message: most answers need no second reservation.
+/// Initial size of the buffer for non-record data. Most responses fit without reallocation.
 const INITIAL_CAPACITY: usize = 256;
 
-/// A shared array of at most so many bytes is copied to each of its places: a chunk of its own costs as much.
+/// Shared arrays up to this encoded size are copied at each occurrence, because a separate chunk would cost as much.
 const SPLICED_BYTES: usize = 512;
 
-/// The longest message of an error, in bytes. Nobody reads more, and a string of the protocol has 32 767 at most.
+/// Error messages are truncated to this many bytes, well below the protocol's string limit of 32,767.
 const ERROR_MESSAGE_BYTES: usize = 1000;
 
-/// Bytes of the length that opens a frame.
+/// Size of a frame's length prefix in bytes.
 const FRAME_PREFIX: usize = 4;
 
-/// Collects one message, or one frame.
+/// Builds one encoded message or frame.
 ///
-/// `flexible` in its methods tells whether the message's version writes lengths as varints (KIP-482).
+/// The `flexible` argument of its methods selects the compact encoding, with varint lengths (KIP-482).
 #[derive(Debug)]
 pub struct Encoder {
-    /// Everything but the record chunks.
+    /// All output except the zero-copy chunks.
     small: BytesMut,
-    /// The chunks, each with the length of `small` when it came.
+    /// The zero-copy chunks, each with the position in `small` at which it is inserted.
     spliced: Vec<(usize, Bytes)>,
     framed: bool,
-    /// The least time that a response tells its client to be silent, in milliseconds.
+    /// Minimum value written to a response's `ThrottleTimeMs` field.
     throttle_time_ms: i32,
     error: Option<EncodeError>,
 }
 
 impl Encoder {
-    /// An encoder for a bare message: the value of a record, a header in a test.
-    #[expect(clippy::new_without_default, reason = "there are two kinds, neither the usual one")]
+    /// Creates an encoder for a message without a size prefix, such as a record value.
+    #[expect(clippy::new_without_default, reason = "neither the framed nor the unframed encoder is a natural default")]
     pub fn new() -> Self {
         let small = BytesMut::with_capacity(INITIAL_CAPACITY);
         Encoder { small, spliced: Vec::new(), framed: false, throttle_time_ms: 0, error: None }
     }
 
-    /// An encoder for a whole frame: header, then body; the int32 of its size goes before them.
+    /// Creates an encoder for a complete frame. The int32 size prefix is filled in by `finish`.
     pub fn frame() -> Self {
         let mut encoder = Encoder::new();
         encoder.small.put_bytes(0, FRAME_PREFIX);
@@ -76,17 +76,17 @@ impl Encoder {
         encoder
     }
 
-    /// Whatever response is written from now on tells its client to be silent for at least this long.
+    /// Sets the minimum `ThrottleTimeMs` of responses encoded from now on.
     pub fn throttle(&mut self, time_ms: i32) {
         self.throttle_time_ms = time_ms;
     }
 
-    /// A response's field `ThrottleTimeMs`.
+    /// Writes a response's `ThrottleTimeMs` field, raised to the minimum set with `throttle`.
     pub(super) fn throttle_time(&mut self, time_ms: i32) {
         self.i32(if self.throttle_time_ms > 0 { time_ms.max(self.throttle_time_ms) } else { time_ms });
     }
 
-    /// The output, in chunks to be sent one after another; or the first error met.
+    /// Returns the output as an ordered list of chunks, or the first encoding error.
     pub fn finish(mut self) -> Result<Vec<Bytes>, EncodeError> {
         let records: usize = self.spliced.iter().map(|(_, chunk)| chunk.len()).sum();
         if self.framed {
@@ -112,7 +112,7 @@ impl Encoder {
         Ok(chunks)
     }
 
-    /// The output in one piece; copies the records, if there are any.
+    /// Returns the output as a single buffer, which copies any records.
     pub fn finish_contiguous(self) -> Result<Bytes, EncodeError> {
         let mut chunks = self.finish()?;
         match chunks.len() {
@@ -125,7 +125,7 @@ impl Encoder {
         self.error.get_or_insert(error);
     }
 
-    /// Whether `M` has the version; if not, that is the error.
+    /// Returns true if `M` supports `version`. Otherwise records an `UnsupportedVersion` error.
     pub(super) fn accept<'a, M: Message<'a>>(&mut self, version: i16) -> bool {
         let known = M::VERSIONS.contains(&version);
         if !known {
@@ -134,52 +134,52 @@ impl Encoder {
         known
     }
 
-    /// Remembers that `field` is null and may not be.
+    /// Records an error because the non-nullable `field` is null.
     pub(super) fn refuse_null(&mut self, field: &'static str) {
         self.fail(EncodeError::UnexpectedNull(field));
     }
 
-    /// One byte, 0 or 1.
+    /// Writes a boolean as one byte, 0 or 1.
     pub fn bool(&mut self, value: bool) {
         self.small.put_u8(value.into());
     }
 
-    /// One byte.
+    /// Writes an `i8`.
     pub fn i8(&mut self, value: i8) {
         self.small.put_i8(value);
     }
 
-    /// Two bytes, big-endian, as everything that follows.
+    /// Writes a big-endian `i16`.
     pub fn i16(&mut self, value: i16) {
         self.small.put_i16(value);
     }
 
-    /// Two bytes, unsigned: a port.
+    /// Writes a big-endian `u16`, as used for ports.
     pub fn u16(&mut self, value: u16) {
         self.small.put_u16(value);
     }
 
-    /// Four bytes.
+    /// Writes a big-endian `i32`.
     pub fn i32(&mut self, value: i32) {
         self.small.put_i32(value);
     }
 
-    /// Eight bytes.
+    /// Writes a big-endian `i64`.
     pub fn i64(&mut self, value: i64) {
         self.small.put_i64(value);
     }
 
-    /// Eight bytes, IEEE 754.
+    /// Writes a big-endian IEEE 754 `f64`.
     pub fn f64(&mut self, value: f64) {
         self.small.put_f64(value);
     }
 
-    /// Sixteen bytes.
+    /// Writes a 16-byte UUID.
     pub(crate) fn uuid(&mut self, value: Uuid) {
         self.small.put_slice(&value.0);
     }
 
-    /// An unsigned varint, seven bits to a byte, low ones first.
+    /// Writes an unsigned varint (seven bits per byte, least significant first).
     pub(crate) fn uvarint(&mut self, value: u32) {
         let (bytes, count) = uvarint(value);
         self.small.put_slice(&bytes[..count]);
@@ -192,7 +192,7 @@ impl Encoder {
         })
     }
 
-    /// The length of bytes or of an array; `None` is null.
+    /// Writes the length prefix of a byte string or array. `None` encodes null.
     fn length(&mut self, length: Option<usize>, flexible: bool) {
         let length = length.map_or(-1, |length| self.int32_length(length));
         match flexible {
@@ -201,7 +201,7 @@ impl Encoder {
         }
     }
 
-    /// A string or null.
+    /// Writes a nullable string.
     pub(crate) fn nullable_string(&mut self, value: Option<&str>, flexible: bool) {
         let length = value.map_or(-1, |text| match i16::try_from(text.len()) {
             Ok(length) => length,
@@ -217,23 +217,23 @@ impl Encoder {
         self.small.put_slice(value.unwrap_or_default().as_bytes());
     }
 
-    /// A string.
+    /// Writes a non-null string.
     pub fn string(&mut self, value: &str, flexible: bool) {
         self.nullable_string(Some(value), flexible);
     }
 
-    /// Bytes or null.
+    /// Writes a nullable byte string.
     pub(crate) fn nullable_bytes(&mut self, value: Option<&[u8]>, flexible: bool) {
         self.length(value.map(<[u8]>::len), flexible);
         self.small.put_slice(value.unwrap_or_default());
     }
 
-    /// Bytes.
+    /// Writes a non-null byte string.
     pub fn bytes(&mut self, value: &[u8], flexible: bool) {
         self.nullable_bytes(Some(value), flexible);
     }
 
-    /// Record batches or null; chunks go out as they are.
+    /// Writes a nullable records field. `Records::Chunks` are not copied.
     pub(crate) fn nullable_records(&mut self, value: Option<&Records<'_>>, flexible: bool) {
         self.length(value.map(Records::len), flexible);
         match value {
@@ -247,12 +247,12 @@ impl Encoder {
         }
     }
 
-    /// Record batches; chunks go out as they are.
+    /// Writes a non-null records field. `Records::Chunks` are not copied.
     pub fn records(&mut self, value: &Records<'_>, flexible: bool) {
         self.nullable_records(Some(value), flexible);
     }
 
-    /// An array or null, whose elements `write` writes.
+    /// Writes a nullable array, calling `write` for each element.
     pub(crate) fn nullable_array<T>(
         &mut self,
         value: Option<&[T]>,
@@ -265,13 +265,13 @@ impl Encoder {
         }
     }
 
-    /// An array, whose elements `write` writes.
+    /// Writes a non-null array, calling `write` for each element.
     pub fn array<T>(&mut self, value: &[T], flexible: bool, write: impl FnMut(&mut Self, &T)) {
         self.nullable_array(Some(value), flexible, write);
     }
 
-    /// An array that other places may have too. It is written once; if it is not small the output then has the very same
-    /// [`Bytes`] wherever it stands.
+    /// Writes an array that may occur several times in a message. It is encoded once and, unless it is small, all
+    /// occurrences share the same [`Bytes`].
     pub(crate) fn shared_array<T>(
         &mut self,
         value: &Shared<T>,
@@ -291,7 +291,8 @@ impl Encoder {
         }
     }
 
-    /// What went wrong, in so many words that the client can be told whatever it sent: messages quote it.
+    /// Writes a nullable error message, truncating it if it is too long. Messages can quote client input, which must
+    /// not make encoding fail.
     pub fn error_message(&mut self, value: Option<&str>, flexible: bool) {
         match value {
             Some(long) if long.len() > ERROR_MESSAGE_BYTES => {
@@ -302,7 +303,7 @@ impl Encoder {
         }
     }
 
-    /// A struct or null: a byte, 1 or −1, goes before it.
+    /// Writes a nullable struct, preceded by a byte that is 1, or −1 for null.
     pub(crate) fn nullable_struct<T>(&mut self, value: Option<&T>, write: impl FnOnce(&mut Self, &T)) {
         match value {
             None => self.i8(-1),
@@ -313,14 +314,14 @@ impl Encoder {
         }
     }
 
-    /// A tagged field: tag, size, and what `write` writes.
+    /// Writes a tagged field: the tag, the size, and the value that `write` produces.
     pub fn tagged(&mut self, tag: u32, write: impl FnOnce(&mut Self)) {
         self.uvarint(tag);
         let (start, spliced) = (self.small.len(), self.spliced.len());
         write(self);
         assert_eq!(spliced, self.spliced.len(), "Kafka has no records in tagged fields");
-        // The size goes before the value and is known after it, so the value moves up. Tagged
-        // values are small: nodes, features, a leader.
+        // The size precedes the value but is known only afterwards, so shift the value. Tagged values are small (nodes,
+        // features, a leader).
         let size = self.small.len() - start;
         let (bytes, count) = uvarint(self.int32_length(size).unsigned_abs());
         self.small.put_bytes(0, count);
@@ -343,7 +344,7 @@ fn uvarint(mut value: u32) -> ([u8; 5], usize) {
     }
 }
 
-const _: () = assert!(MAX_STRING_BYTES == i16::MAX as usize, "an int16 counts a string's bytes");
+const _: () = assert!(MAX_STRING_BYTES == i16::MAX as usize, "a string's length must fit in an int16");
 
 #[cfg(test)]
 mod tests {
@@ -391,7 +392,7 @@ mod tests {
         e.tagged(3, |e| e.bytes(&[9; 200], true));
         e.i8(2);
         let bytes = e.finish_contiguous().unwrap();
-        // 200 + 1 = 201 is the length's varint in two bytes; with them the value has 202.
+        // The length prefix (201) is a two-byte varint, so the tagged value is 202 bytes long.
         assert_eq!(bytes[..7], [1, 3, 0xca, 0x01, 0xc9, 0x01, 9]);
         assert_eq!(bytes[bytes.len() - 2..], [9, 2]);
         assert_eq!(bytes.len(), 1 + 1 + 2 + 202 + 1);

@@ -1,13 +1,13 @@
-//! Kafka's error codes: what a broker tells a client in an answer.
+//! Kafka's protocol error codes.
 //!
-//! The table is that of Apache Kafka 4.1 (`Errors.java`); `retriable` marks the codes that the Java
-//! client retries by itself. Does not know which API may answer which code.
+//! The table matches Apache Kafka 4.1 (`Errors.java`). `retriable` marks the codes that the Java client retries
+//! automatically.
 
 use std::fmt;
 
 macro_rules! error_codes {
     ($($code:literal $variant:ident $name:ident $($retriable:ident)?,)*) => {
-        /// An error code, by Kafka's name for it.
+        /// A Kafka protocol error code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[repr(i16)]
         pub enum ErrorCode {
@@ -21,7 +21,7 @@ macro_rules! error_codes {
             /// Every code, from −1 to 133.
             pub const ALL: &'static [ErrorCode] = &[$(ErrorCode::$variant,)*];
 
-            /// The error with the code, if 4.1 knows it.
+            /// Returns the error with the numeric `code`, or `None` if Kafka 4.1 does not define it.
             pub fn from_code(code: i16) -> Option<ErrorCode> {
                 match code {
                     $($code => Some(ErrorCode::$variant),)*
@@ -36,7 +36,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// Whether a Java client retries by itself on this answer.
+            /// Returns true if the Java client automatically retries after this error.
             pub fn retriable(self) -> bool {
                 match self {
                     $(ErrorCode::$variant => error_codes!(@retriable $($retriable)?),)*
@@ -187,12 +187,12 @@ error_codes! {
 }
 
 impl ErrorCode {
-    /// The code as messages carry it.
+    /// Returns the numeric code used on the wire.
     pub fn code(self) -> i16 {
         self as i16
     }
 
-    /// Whether this is an error at all.
+    /// Returns true for every code other than `NONE`.
     pub fn is_error(self) -> bool {
         self != ErrorCode::None
     }

@@ -1,33 +1,31 @@
-//! Cuts a stream of bytes into frames: an int32 of size, then as many bytes.
+//! Splits a byte stream into frames, each an int32 size followed by that many bytes.
 //!
-//! Invariant: a frame is handed out once, whole, without its size and without being copied; the
-//! buffer then begins after it. Does not read or write: the caller fills the buffer, and may ask
-//! [`announced_size`] what is coming before it reserves memory.
+//! Each frame is returned once, complete, without its size prefix and without copying. This module does no I/O: the
+//! caller fills the buffer, and can call [`declared_size`] before allocating memory for a frame.
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes of the size in front of a frame.
+/// Length of a frame's size prefix in bytes.
 pub const PREFIX_BYTES: usize = 4;
 
-/// Why a stream is no stream of frames. There is no way to find the next frame: the connection
-/// closes.
+/// An invalid frame size. The connection must be closed, because the next frame cannot be located.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A size below zero.
-    #[error("a frame of {0} bytes")]
+    /// The frame size is negative.
+    #[error("invalid negative frame size {0}")]
     Negative(i32),
-    /// A size above what the caller allows (`socket.request.max.bytes`).
-    #[error("a frame of {size} bytes where {max} are allowed")]
+    /// The frame size exceeds the caller's limit (`socket.request.max.bytes`).
+    #[error("a frame of {size} bytes exceeds the limit of {max} bytes")]
     TooLarge {
-        /// The size announced.
+        /// The declared frame size in bytes.
         size: usize,
-        /// The size allowed.
+        /// The maximum frame size in bytes.
         max: usize,
     },
 }
 
-/// The size of the frame that `buffer` begins with, as soon as its first four bytes are there. The
-/// size counts neither those four bytes nor says that the rest has arrived.
+/// Returns the declared size of the first frame in `buffer`, excluding the prefix, or `None` if the prefix is
+/// incomplete. The body need not have arrived yet.
 pub fn announced_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
@@ -40,8 +38,8 @@ pub fn announced_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameE
     }
 }
 
-/// The first frame of `buffer`, if it is there whole; it is cut off without being copied. After an
-/// error the buffer is as before.
+/// Splits the first frame off `buffer` without copying, or returns `None` if it is incomplete. On error the buffer is
+/// unchanged.
 pub fn next_frame(buffer: &mut BytesMut, max: usize) -> Result<Option<Bytes>, FrameError> {
     let Some(size) = announced_size(buffer, max)? else {
         return Ok(None);

@@ -1,7 +1,7 @@
-//! The headers in front of requests and responses.
+//! Request and response headers.
 //!
-//! Invariant: the client id is an inflexible string in every version of the request header, so that
-//! a broker can read it before it knows the API (KIP-511). Does not know the bodies.
+//! The client id uses the non-compact string encoding in every request header version, so that a broker can read it
+//! regardless of the API version (KIP-511).
 
 use bytes::Bytes;
 
@@ -14,23 +14,21 @@ use super::types::Str;
 /// The header of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestHeader<'a> {
-    /// The API; one that this codec knows.
+    /// The requested API.
     pub api_key: ApiKey,
-    /// The version the body is in; may be one this codec does not know.
+    /// The API version of the body, which may be unsupported.
     pub api_version: i16,
-    /// What the response repeats.
+    /// A client-chosen id that the response echoes.
     pub correlation_id: i32,
-    /// What the client calls itself.
+    /// The client's `client.id`.
     pub client_id: Option<Str<'a>>,
 }
 
 impl<'a> RequestHeader<'a> {
-    /// Reads the header; the body is what `d` has left.
+    /// Decodes a request header, leaving `d` at the start of the body.
     ///
-    /// The version is not judged here, because ApiVersions answers a version it does not know, and
-    /// with a body that was not read. There the header ends at the client id: what follows it in
-    /// a version of the future is not known. For another API an unknown version closes the
-    /// connection; so does an unknown key, which is an error here.
+    /// An unknown API key is an error. An unsupported version is not, because ApiVersions must respond to it without
+    /// reading the body; decoding then stops after the client id. For other APIs, the caller closes the connection.
     pub fn decode(d: &mut Decoder<'a>) -> Result<Self, DecodeError> {
         let api_key = ApiKey::try_from(d.i16()?)?;
         let api_version = d.i16()?;
@@ -43,7 +41,7 @@ impl<'a> RequestHeader<'a> {
         Ok(header)
     }
 
-    /// Whether this codec has the version of the API.
+    /// Returns true if the codec supports the request's API version.
     pub fn is_known(&self) -> bool {
         self.api_key.versions().contains(&self.api_version)
     }
@@ -64,7 +62,7 @@ impl<'a> RequestHeader<'a> {
 /// [`ApiKey::response_header_version`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResponseHeader {
-    /// That of the request.
+    /// The correlation id of the request.
     pub correlation_id: i32,
 }
 
@@ -87,7 +85,7 @@ impl ResponseHeader {
     }
 }
 
-/// A whole request: size, header and body, to be sent in this order.
+/// Encodes a complete request frame (size, header and body) as an ordered list of chunks.
 pub fn request_frame<'a, R: Request<'a>>(
     api_version: i16,
     correlation_id: i32,
@@ -102,8 +100,7 @@ pub fn request_frame<'a, R: Request<'a>>(
     e.finish()
 }
 
-/// A whole response to a request of `R` in `api_version`: size, header and body, to be sent in this
-/// order.
+/// Encodes a complete response frame (size, header and body) for request type `R`, as an ordered list of chunks.
 pub fn response_frame<'a, R: Request<'a>>(
     api_version: i16,
     correlation_id: i32,
@@ -128,7 +125,7 @@ mod tests {
         assert_eq!((header.correlation_id, header.client_id.as_deref()), (42, Some("me")));
         assert_eq!(d.remaining(), [0xbb]);
 
-        // Version 2 with one tagged field, which nobody knows.
+        // Header version 2 with one unknown tagged field.
         let v2 = [0, 3, 0, 9, 0, 0, 0, 42, 0xff, 0xff, 1, 5, 2, 7, 7, 0xbb];
         let mut d = Decoder::new(&v2);
         assert_eq!(RequestHeader::decode(&mut d).unwrap().client_id, None);
@@ -168,16 +165,16 @@ mod tests {
         use crate::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest};
         use crate::protocol::messages::{ApiVersionsResponse, MetadataRequest, MetadataResponse};
         let hex = |frame: Vec<Bytes>| -> String { frame.concat().iter().map(|byte| format!("{byte:02x}")).collect() };
-        // Recorded from Kafka 4.1: ApiVersions of version 99 is answered in version 0.
+        // Recorded from Kafka 4.1: an ApiVersions v99 request gets a v0 response.
         let own = ApiVersion { api_key: 18, min_version: 0, max_version: 4 };
         let unsupported = ApiVersionsResponse { error_code: 35, api_keys: vec![own], ..Default::default() };
         let frame = response_frame::<ApiVersionsRequest>(0, 1, &unsupported).unwrap();
         assert_eq!(hex(frame), "0000001000000001002300000001001200000004");
-        // Likewise a client without a name, in version 4: a flexible body after header version 0.
+        // Also recorded: a v4 request without a client name gets a flexible body after a v0 header.
         let invalid = ApiVersionsResponse { error_code: 42, ..Default::default() };
         let frame = response_frame::<ApiVersionsRequest>(4, 2, &invalid).unwrap();
         assert_eq!(hex(frame), "0000000c00000002002a010000000000");
-        // Any other API answers a flexible version with header version 1.
+        // All other APIs use response header v1 for flexible versions.
         let frame = response_frame::<MetadataRequest>(12, 3, &MetadataResponse::default()).unwrap();
         assert_eq!(hex(frame), "000000110000000300000000000100ffffffff0100");
         let request = ApiVersionsRequest::default();

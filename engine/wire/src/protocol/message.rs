@@ -1,8 +1,7 @@
-//! What all messages have in common, and the generated messages themselves.
+//! The message traits and the generated message types.
 //!
-//! Invariant: a message is read and written as the schema says for its version. A field that a
-//! version lacks has its default after decoding and is dropped in encoding; a tagged field that
-//! this side does not know is skipped.
+//! Messages are encoded and decoded according to the schema for their version. A field that is absent from a version
+//! decodes to its default and is omitted when encoding. Unknown tagged fields are skipped.
 
 use std::ops::RangeInclusive;
 
@@ -18,20 +17,20 @@ pub trait Message<'a>: Sized {
     /// The versions that can be read and written.
     const VERSIONS: RangeInclusive<i16>;
 
-    /// Reads the message; strings, bytes and records borrow from what `d` reads. Bytes after the
-    /// message are left to the caller, see [`Decoder::finish`].
+    /// Decodes the message. Strings, bytes and records borrow from the input. The caller checks for trailing bytes with
+    /// [`Decoder::finish`].
     fn decode(d: &mut Decoder<'a>, version: i16) -> Result<Self, DecodeError>;
 
-    /// Writes the message. What cannot be written is told by [`Encoder::finish`].
+    /// Encodes the message. Errors are reported by [`Encoder::finish`].
     fn encode(&self, e: &mut Encoder, version: i16);
 }
 
-/// A request, which knows its API and its response.
+/// A request message, associated with its API key and response type.
 pub trait Request<'a>: Message<'a> {
-    /// The API.
+    /// The API that this request belongs to.
     const API_KEY: ApiKey;
 
-    /// What a broker answers.
+    /// The type of the response to this request.
     type Response<'r>: Message<'r>;
 }
 
@@ -48,9 +47,9 @@ fn check_version<'a, M: Message<'a>>(version: i16) -> Result<(), DecodeError> {
     }
 }
 
-/// What generated modules import.
+/// Imports for the generated modules.
 mod prelude {
-    #![allow(unused_imports, reason = "not every set of messages uses all of it")]
+    #![allow(unused_imports, reason = "not every generated module uses every import")]
     pub(super) use std::ops::RangeInclusive;
 
     pub(super) use super::super::api::ApiKey;
@@ -60,16 +59,16 @@ mod prelude {
     pub(super) use super::{Message, RecordData, Request, check_version};
 }
 
-/// Requests and responses, a module for each API: `messages::produce` holds `ProduceRequest`,
-/// `ProduceResponse` and the structs in them. Generated from `schema/api.schema`.
+/// Request and response types, generated from `api.schema`, with one module per API. For example, `messages::produce`
+/// contains `ProduceRequest`, `ProduceResponse` and their nested structs.
 pub mod messages {
     #![allow(unused_imports, clippy::all, reason = "generated")]
     use super::prelude;
     include!(concat!(env!("OUT_DIR"), "/messages.rs"));
 }
 
-/// What coordinators keep in records and clients in blobs, a module for each: `data::
-/// group_metadata_value` holds `GroupMetadataValue`. Generated from `schema/data.schema`.
+/// Coordinator record types and embedded consumer protocol types, generated from `data.schema`, with one module each.
+/// For example, `data::group_metadata_value` contains `GroupMetadataValue`.
 pub mod data {
     #![allow(unused_imports, clippy::all, reason = "generated")]
     use super::prelude;

@@ -1,23 +1,23 @@
-//! Why something that a client asked for is not done.
+//! An error code with an optional message, as returned to clients.
 
 use super::ErrorCode;
 
-/// Why one item of a request was refused.
+/// The error code and message with which one item of a request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Kafka's error; never NONE.
+    /// The Kafka error code. Never `NONE`.
     pub error: ErrorCode,
-    /// A sentence for the client; `None` leaves it to the error's own.
+    /// The error message for the client. With `None`, the error code's default message applies.
     pub message: Option<String>,
 }
 
 impl Refusal {
-    /// A refusal that says why.
+    /// Creates an error with a message.
     pub fn new(error: ErrorCode, message: impl Into<String>) -> Refusal {
         Refusal { error, message: Some(message.into()) }
     }
 
-    /// A refusal whose error says all.
+    /// Creates an error without a message.
     pub fn plain(error: ErrorCode) -> Refusal {
         Refusal { error, message: None }
     }

@@ -1,8 +1,7 @@
-//! The values messages are made of that Rust has no type for: [`Str`], [`Blob`], [`Records`],
-//! [`Uuid`].
+//! Field types of protocol messages: [`Str`], [`Blob`], [`Records`] and [`Uuid`].
 //!
-//! Each borrows from the frame when decoded and may own when a handler builds an answer, so one
-//! struct serves both directions. [`IntoStatic`] turns the first kind into the second.
+//! Variable-length values borrow from the frame when decoded, and can be owned when a handler builds a response, so one
+//! struct serves both directions. [`IntoStatic`] converts borrowed values to owned ones.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,21 +10,21 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-/// A string: borrowed from the frame it was decoded from, or owned by who built it.
+/// A string field, either borrowed from a decoded frame or owned.
 pub type Str<'a> = Cow<'a, str>;
 
-/// Opaque bytes: borrowed from the frame they were decoded from, or owned by who built them.
+/// A bytes field, either borrowed from a decoded frame or owned.
 pub type Blob<'a> = Cow<'a, [u8]>;
 
-/// Record batches, as they stand in a Produce request or a Fetch response.
+/// The record batches in a Produce request or Fetch response.
 ///
-/// Equality is that of the bytes, however they are cut.
+/// Two values are equal if their bytes are, regardless of chunk boundaries.
 #[derive(Debug, Clone)]
 pub enum Records<'a> {
-    /// What a decoder found, still inside the frame. A holder of the frame's [`Bytes`] turns it
-    /// into a chunk without copying by `frame.slice_ref(records)`.
+    /// Batches borrowed from a decoded frame. Given the frame's [`Bytes`], `frame.slice_ref(records)` makes an owned
+    /// chunk without copying.
     Borrowed(&'a [u8]),
-    /// Runs of batches from caches and files; the encoder hands them on as they are.
+    /// Chunks of batches read from caches or files. The encoder does not copy them.
     Chunks(Vec<Bytes>),
 }
 
@@ -35,12 +34,12 @@ impl Records<'_> {
         self.slices().map(<[u8]>::len).sum()
     }
 
-    /// Whether there is not a single byte.
+    /// Returns true if the size is zero.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The bytes in order, cut as they are held.
+    /// Iterates over the underlying byte slices in order.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let (one, many): (&[u8], &[Bytes]) = match self {
             Records::Borrowed(bytes) => (bytes, &[]),
@@ -68,9 +67,9 @@ impl From<Bytes> for Records<'_> {
     }
 }
 
-/// Gives a decoded value a life of its own, by copying what it borrows.
+/// Converts a decoded value to an owned one by copying the data that it borrows.
 pub trait IntoStatic {
-    /// The same type, borrowing nothing.
+    /// The owned form of this type.
     type Static: 'static;
 
     /// Copies every borrowed part.
@@ -115,23 +114,24 @@ impl<T: IntoStatic> IntoStatic for Vec<T> {
     }
 }
 
-/// An array that several places of an answer have in common: it is kept once, and written once (see
+/// An array that can occur several times in a response, but is stored and encoded only once (see
 /// [`super::Encoder::shared_array`]).
 pub struct Shared<T>(Arc<SharedElements<T>>);
 
 struct SharedElements<T> {
     elements: Vec<T>,
-    /// As it was written, in that version.
+    /// The cached encoding, with the message version that it is for.
     written: OnceLock<(i16, Bytes)>,
 }
 
 impl<T> Shared<T> {
-    /// Whether anything else has the same array.
+    /// Returns true if other clones of this array exist.
     pub(super) fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// How it is written in `version`, which `write` says if nobody knows yet.
+    /// Returns the array's encoding, calling `write` on first use. Returns `None` if `write` fails or the cached
+    /// encoding is for another version.
     pub(super) fn written(&self, version: i16, write: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         if let Some((known, written)) = self.0.written.get() {
             return (*known == version).then(|| written.clone());
@@ -140,7 +140,7 @@ impl<T> Shared<T> {
         Some(self.0.written.get_or_init(|| (version, written)).1.clone())
     }
 
-    /// The elements, to be changed; copied if anything else has them too.
+    /// Returns the elements, cloning them if the array is shared.
     pub fn into_vec(self) -> Vec<T>
     where
         T: Clone,
@@ -219,14 +219,14 @@ impl Uuid {
 
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // 128 bits are 21 digits of 6 bits, and 2 bits over that the 22nd digit holds at its top.
+        // 128 bits make 21 digits of 6 bits. The last 2 bits are the high bits of the 22nd digit.
         let bits = u128::from_be_bytes(self.0);
         for digit in 0..22u32 {
             let value = match digit {
                 21 => (bits & 0x3) << 4,
                 _ => bits >> (122 - 6 * digit),
             };
-            let place = usize::try_from(value & 0x3f).expect("six bits fit");
+            let place = usize::try_from(value & 0x3f).expect("a 6-bit value fits in usize");
             write!(f, "{}", char::from(ALPHABET[place]))?;
         }
         Ok(())
@@ -239,16 +239,16 @@ impl fmt::Debug for Uuid {
     }
 }
 
-/// A text that is not 22 characters of base64url for 16 bytes.
+/// The error for a string that is not a valid base64url-encoded UUID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not the 22 base64url characters of a uuid")]
+#[error("invalid UUID: expected 22 base64url characters")]
 pub struct UuidError;
 
 impl FromStr for Uuid {
     type Err = UuidError;
 
     fn from_str(text: &str) -> Result<Self, UuidError> {
-        // Java's decoder takes padding; anything else of another length is not ours.
+        // Accept padding, as Java's decoder does.
         let text = text.strip_suffix("==").unwrap_or(text).as_bytes();
         if text.len() != 22 {
             return Err(UuidError);
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_uuid_is_written_as_kafka_writes_it() {
-        // From a 4.1 broker's CreateTopics answer: the text, and its bytes by base64url.
+        // A topic id from a Kafka 4.1 CreateTopics response.
         let id: Uuid = "7a77XLY4TPSvHSwmaU-p1Q".parse().unwrap();
         assert_eq!(id.0[..4], [0xed, 0xae, 0xfb, 0x5c]);
         assert_eq!(id.0[12..], [0x69, 0x4f, 0xa9, 0xd5]);

@@ -1,8 +1,6 @@
-//! The keys and values of the coordinators' records: a [`Message`] after an int16.
+//! Keys and values of coordinator records, each encoded as an int16 followed by a [`Message`].
 //!
-//! In a key the int16 is the type of the record, and tells the versions of the two apart no
-//! further: every key is of version 0. In a value it is the value's own version. Does not know which
-//! type belongs to which topic.
+//! In a key, the int16 is the record type; keys always use version 0. In a value, it is the value's version.
 
 use bytes::Bytes;
 
@@ -10,15 +8,15 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{EncodeError, Encoder};
 use super::message::{Message, RecordData};
 
-/// The version all keys are of.
+/// The message version used for all keys.
 const KEY_VERSION: i16 = 0;
 
-/// A record's key.
+/// Encodes a record key, prefixed with its record type.
 pub fn encode_key<'a, K: RecordData<'a>>(key: &K) -> Result<Bytes, EncodeError> {
     encode(K::RECORD_TYPE, key, KEY_VERSION)
 }
 
-/// A value, or a blob of the consumer protocol, in the version.
+/// Encodes a record value or consumer protocol payload, prefixed with `version`.
 pub fn encode_value<'a, V: Message<'a>>(value: &V, version: i16) -> Result<Bytes, EncodeError> {
     encode(version, value, version)
 }
@@ -30,20 +28,20 @@ fn encode<'a, M: Message<'a>>(prefix: i16, data: &M, version: i16) -> Result<Byt
     e.finish_contiguous()
 }
 
-/// The type that a record's key begins with; what follows is for [`decode_key`].
+/// Returns the record type of an encoded key, which determines the type to use with [`decode_key`].
 pub fn record_type(key: &[u8]) -> Result<i16, DecodeError> {
     Decoder::new(key).i16()
 }
 
-/// A record's key, whose [`record_type`] the caller has found to be that of `K`.
+/// Decodes a record key. The caller must have checked that its [`record_type`] matches `K`.
 pub fn decode_key<'a, K: RecordData<'a>>(key: &'a [u8]) -> Result<K, DecodeError> {
     let mut d = Decoder::new(key);
     let found = d.i16()?;
-    assert_eq!(found, K::RECORD_TYPE, "the caller dispatched on the record type");
+    assert_eq!(found, K::RECORD_TYPE, "the key's record type must match the type being decoded");
     decode_whole(d, KEY_VERSION)
 }
 
-/// A value, in the version that it says it is of.
+/// Decodes a record value, using the version in its prefix.
 pub fn decode_value<'a, V: Message<'a>>(value: &'a [u8]) -> Result<V, DecodeError> {
     let mut d = Decoder::new(value);
     let version = d.i16()?;
@@ -67,7 +65,7 @@ mod tests {
     use crate::protocol::data::transaction_log_value::{PartitionsSchema, TransactionLogValue};
     use crate::protocol::data::{OffsetCommitKey, OffsetCommitValue};
 
-    /// Holds the encoding against what Kafka 4.1's own classes wrote, and the decoding against that.
+    /// Checks that `value` encodes to `hex`, which was produced by Kafka 4.1, and decodes back to itself.
     fn golden<'a, V: Message<'a> + PartialEq + std::fmt::Debug>(value: V, version: i16, hex: &str) {
         let bytes = encode_value(&value, version).unwrap();
         let ours: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

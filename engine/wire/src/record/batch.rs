@@ -1,8 +1,8 @@
-//! The 61-byte header of a v2 record batch: a view over bytes, and the patches a broker makes.
+//! The 61-byte header of a v2 record batch: a read-only view, and the in-place updates that a broker makes.
 //!
-//! Layout (big endian; Kafka's `DefaultRecordBatch`):
+//! Layout (big-endian; Kafka's `DefaultRecordBatch`):
 //!
-//! | at | field | at | field |
+//! | byte | field | byte | field |
 //! |--|--|--|--|
 //! | 0 | baseOffset i64 | 27 | baseTimestamp i64 |
 //! | 8 | batchLength i32, bytes after it | 35 | maxTimestamp i64 |
@@ -12,10 +12,10 @@
 //! | 21 | attributes i16 | 57 | record count i32 |
 //! | 23 | lastOffsetDelta i32 | 61 | records, compressed as one block |
 //!
-//! Invariant: a [`BatchView`] has magic 2 and spans exactly the bytes its length field claims.
-//! Nothing else is promised of its fields; [`BatchView::crc_ok`] and [`super::validate`] judge
-//! those. The base offset and the leader epoch lie before the CRC's range, so that a broker can
-//! set them without computing it again.
+//! The CRC does not cover the base offset and leader epoch, so a broker can set them without recomputing it.
+//!
+//! Invariant: a [`BatchView`] has magic 2 and spans exactly the length that its header declares. Other fields are
+//! unchecked; use [`BatchView::crc_ok`] and [`super::validate`] to check them.
 
 use thiserror::Error;
 
@@ -23,20 +23,20 @@ use super::compression::{self, Codec, CompressionError, Scratch};
 use super::crc::concatenated;
 use super::record::{Records, next_record};
 
-/// Bytes of a batch before its records.
+/// Size of the batch header in bytes.
 pub const HEADER_SIZE: usize = 61;
 /// Bytes of base offset and length, which the length field does not count (Kafka: LOG_OVERHEAD).
 pub const LOG_OVERHEAD: usize = 12;
-/// The only magic number accepted; 0 and 1 left Kafka with 4.0 (KIP-724).
+/// The only supported record format version. Kafka 4.0 removed versions 0 and 1 (KIP-724).
 pub const MAGIC: i8 = 2;
 
-/// "No producer" in producerId; such a batch is not idempotent.
+/// The producer id of a batch from a non-idempotent producer.
 pub(crate) const NO_PRODUCER_ID: i64 = -1;
-/// The producer epoch beside [`NO_PRODUCER_ID`].
+/// The producer epoch used with [`NO_PRODUCER_ID`].
 pub(crate) const NO_PRODUCER_EPOCH: i16 = -1;
-/// "No sequence number" in baseSequence; also that of markers.
+/// The base sequence of a batch without sequence numbers, such as a transaction marker.
 pub const NO_SEQUENCE: i32 = -1;
-/// "No timestamp" in milliseconds since 1970.
+/// The timestamp value that means "no timestamp".
 pub(crate) const NO_TIMESTAMP: i64 = -1;
 
 pub(super) const BASE_OFFSET: usize = 0;
@@ -44,7 +44,7 @@ pub(super) const BATCH_LENGTH: usize = 8;
 pub(super) const PARTITION_LEADER_EPOCH: usize = 12;
 pub(super) const MAGIC_AT: usize = 16;
 pub(super) const CRC: usize = 17;
-/// Fewer bytes are passed again faster than their checksum is combined.
+/// Below this size in bytes, recomputing a CRC is faster than combining existing CRCs.
 pub const WORTH_COMBINING: usize = 2048;
 pub(super) const ATTRIBUTES: usize = 21;
 pub(super) const LAST_OFFSET_DELTA: usize = 23;
@@ -55,12 +55,12 @@ pub(super) const PRODUCER_EPOCH: usize = 51;
 pub(super) const BASE_SEQUENCE: usize = 53;
 pub(super) const RECORD_COUNT: usize = 57;
 
-/// Who stamped the records of a batch (attribute bit 3).
+/// The source of a batch's timestamps (attribute bit 3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampType {
-    /// The producer; each record has its own time.
+    /// The producer set each record's timestamp.
     CreateTime,
-    /// The broker, when it appended; every record's time is the batch's maxTimestamp.
+    /// The broker set the timestamp on append. All records use the batch's maxTimestamp.
     LogAppendTime,
 }
 
@@ -75,12 +75,12 @@ impl Attributes {
     const CONTROL: i16 = 1 << 5;
     const DELETE_HORIZON: i16 = 1 << 6;
 
-    /// How the records are compressed; `None` for the numbers 5 to 7, which no Kafka defines.
+    /// Returns the compression codec, or `None` for the undefined ids 5 to 7.
     pub fn codec(self) -> Option<Codec> {
         Codec::from_id((self.0 & Self::CODEC_MASK) as u8)
     }
 
-    /// Who stamped the records.
+    /// Returns whether the producer or the broker set the timestamps.
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & Self::LOG_APPEND_TIME == 0 { TimestampType::CreateTime } else { TimestampType::LogAppendTime }
     }
@@ -90,12 +90,12 @@ impl Attributes {
         self.0 & Self::TRANSACTIONAL != 0
     }
 
-    /// Whether the batch holds control records, which consumers never hand to their user.
+    /// Whether the batch holds control records, which consumers do not return to the application.
     pub fn is_control(self) -> bool {
         self.0 & Self::CONTROL != 0
     }
 
-    /// Whether the batch says when its tombstones may go.
+    /// Whether the base timestamp holds the delete horizon, after which tombstones may be removed.
     pub(super) fn has_delete_horizon(self) -> bool {
         self.0 & Self::DELETE_HORIZON != 0
     }
@@ -108,25 +108,25 @@ impl Attributes {
         self.with(Self::DELETE_HORIZON, false)
     }
 
-    /// The same bits, with another codec.
+    /// Returns a copy with the codec replaced.
     #[must_use]
     pub(crate) fn with_codec(self, codec: Codec) -> Self {
         Self((self.0 & !Self::CODEC_MASK) | i16::from(codec.id()))
     }
 
-    /// The same bits, with another timestamp type.
+    /// Returns a copy with the timestamp type replaced.
     #[must_use]
     pub(crate) fn with_timestamp_type(self, timestamp_type: TimestampType) -> Self {
         self.with(Self::LOG_APPEND_TIME, timestamp_type == TimestampType::LogAppendTime)
     }
 
-    /// The same bits, with the transactional bit set or cleared.
+    /// Returns a copy with the transactional bit set or cleared.
     #[must_use]
     pub(crate) fn with_transactional(self, on: bool) -> Self {
         self.with(Self::TRANSACTIONAL, on)
     }
 
-    /// The same bits, with the control bit set or cleared.
+    /// Returns a copy with the control bit set or cleared.
     #[must_use]
     pub(crate) fn with_control(self, on: bool) -> Self {
         self.with(Self::CONTROL, on)
@@ -137,37 +137,37 @@ impl Attributes {
     }
 }
 
-/// Why bytes do not start with a v2 batch.
+/// An error in parsing the header of a v2 record batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum BatchError {
-    /// The bytes end before the batch does. Normal at the end of a fetched range.
-    #[error("{have} bytes hold only a part of a batch of {need} or more")]
+    /// The input ends in the middle of a batch. This is normal at the end of a fetched range.
+    #[error("incomplete record batch: found {have} bytes but need at least {need}")]
     Truncated {
-        /// Bytes that the batch, as far as it can be read, needs at least.
+        /// Minimum number of bytes that the batch requires.
         need: usize,
-        /// Bytes there are.
+        /// Number of bytes available.
         have: usize,
     },
     /// A magic number other than 2.
-    #[error("magic {0} is not 2")]
+    #[error("unsupported record batch magic {0}; expected 2")]
     UnsupportedMagic(i8),
     /// A length field too small for the header (or negative).
-    #[error("batch length {0} is less than a header")]
+    #[error("batch length {0} is too small for a batch header")]
     InvalidLength(i32),
 }
 
-/// One batch in a slice. Copying it copies a pointer.
+/// A borrowed view of one record batch. Cheap to copy.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchView<'a> {
     bytes: &'a [u8],
 }
 
 impl<'a> BatchView<'a> {
-    /// The batch at the start of `bytes`; what follows it is left out of the view.
+    /// Parses the batch at the start of `bytes`, ignoring any data after it.
     ///
     /// # Errors
-    /// See [`BatchError`]. The magic number is judged before the length, because a v0 or v1
-    /// message set may be shorter than a v2 header.
+    /// See [`BatchError`]. The magic number is checked before the length, because a v0 or v1 message set may be shorter
+    /// than a v2 header.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BatchError> {
         let truncated = |need| BatchError::Truncated { need, have: bytes.len() };
         let magic = *bytes.get(MAGIC_AT).ok_or(truncated(HEADER_SIZE))? as i8;
@@ -200,8 +200,8 @@ impl<'a> BatchView<'a> {
         i64::from_be_bytes(array(self.bytes, BASE_OFFSET))
     }
 
-    /// Offset of the last record the batch was built with. Wraps if the fields are nonsense; in a
-    /// validated batch they are not.
+    /// Returns the offset of the last record that the batch originally contained. May wrap around in an unvalidated
+    /// batch.
     pub fn last_offset(&self) -> i64 {
         self.base_offset().wrapping_add(i64::from(self.last_offset_delta()))
     }
@@ -216,19 +216,20 @@ impl<'a> BatchView<'a> {
         u32::from_be_bytes(array(self.bytes, CRC))
     }
 
-    /// Whether the stored checksum is that of the bytes.
+    /// Returns true if the stored checksum matches the batch's contents.
     pub fn crc_ok(&self) -> bool {
         self.crc() == crc32c::crc32c(&self.bytes[ATTRIBUTES..])
     }
 
-    /// The CRC-32C of all the batch's bytes, from the stored checksum, which is taken to be right.
+    /// Returns the CRC-32C of the entire batch, including the fields that the stored CRC omits. Assumes that the stored
+    /// CRC is correct.
     pub fn crc_of_all(&self) -> u32 {
         let (head, covered) = self.bytes.split_at(ATTRIBUTES);
         if covered.len() < WORTH_COMBINING {
             return crc32c::crc32c(self.bytes);
         }
         let crc = concatenated(crc32c::crc32c(head), self.crc(), covered.len());
-        debug_assert_eq!(crc, crc32c::crc32c(self.bytes), "a batch that was accepted has the checksum that it names");
+        debug_assert_eq!(crc, crc32c::crc32c(self.bytes), "an accepted batch must match its stored CRC");
         crc
     }
 
@@ -248,7 +249,8 @@ impl<'a> BatchView<'a> {
         i64::from_be_bytes(array(self.bytes, BASE_TIMESTAMP))
     }
 
-    /// When the batch's tombstones, or its marker, may go, in ms since 1970; `None` before compaction has seen them.
+    /// Returns the Unix time in milliseconds after which the batch's tombstones or marker may be removed, or `None` if
+    /// compaction has not set it yet.
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         self.attributes().has_delete_horizon().then(|| self.base_timestamp())
     }
@@ -258,7 +260,7 @@ impl<'a> BatchView<'a> {
         i64::from_be_bytes(array(self.bytes, MAX_TIMESTAMP))
     }
 
-    /// Who produced it, or [`NO_PRODUCER_ID`].
+    /// Returns the producer id, or [`NO_PRODUCER_ID`].
     pub fn producer_id(&self) -> i64 {
         i64::from_be_bytes(array(self.bytes, PRODUCER_ID))
     }
@@ -273,7 +275,7 @@ impl<'a> BatchView<'a> {
         i32::from_be_bytes(array(self.bytes, BASE_SEQUENCE))
     }
 
-    /// Sequence number of the last record: 0 follows 2³¹−1. [`NO_SEQUENCE`] if there is none.
+    /// Returns the sequence number of the last record, wrapping from 2³¹−1 to 0, or [`NO_SEQUENCE`].
     pub fn last_sequence(&self) -> i32 {
         match self.base_sequence() {
             NO_SEQUENCE => NO_SEQUENCE,
@@ -281,7 +283,7 @@ impl<'a> BatchView<'a> {
         }
     }
 
-    /// Records claimed by the header; may be negative in bytes that were not validated.
+    /// Returns the record count in the header. May be negative in an unvalidated batch.
     pub fn record_count(&self) -> i32 {
         i32::from_be_bytes(array(self.bytes, RECORD_COUNT))
     }
@@ -291,11 +293,11 @@ impl<'a> BatchView<'a> {
         &self.bytes[HEADER_SIZE..]
     }
 
-    /// The records. A compressed section is decompressed into `plain` (cleared first); an
-    /// uncompressed one is read where it lies.
+    /// Returns an iterator over the records. Compressed records are decompressed into `plain`, which is cleared first;
+    /// uncompressed records are read in place.
     ///
     /// # Errors
-    /// An unknown codec, data that does not decompress, or more than `cap` bytes of it.
+    /// Fails if the codec is unknown, the data is corrupt, or it decompresses to more than `cap` bytes.
     pub fn records<'s>(
         &self,
         scratch: &mut Scratch,
@@ -316,9 +318,9 @@ impl<'a> BatchView<'a> {
         Ok(Records::new(section, self.record_count()))
     }
 
-    /// (timestamp, offset) of the first record for which these are wanted. However much the batch unpacks to, it is
-    /// searched through a window of memory, and in turns: `work` is told how many bytes have been worked on since it was
-    /// told last, and may take its time. What cannot be read has no such record.
+    /// Returns the first (timestamp, offset) pair in the batch that satisfies `predicate`, or `None` if there is none
+    /// or the batch is unreadable. Streams the records through a fixed-size buffer. `on_progress` is called with each
+    /// increment of bytes processed, and may yield.
     pub async fn first_record(
         &self,
         scratch: &mut Scratch,
@@ -340,19 +342,18 @@ impl<'a> BatchView<'a> {
     }
 }
 
-/// `sequence` + `increment` in the numbers 0 to 2³¹−1, which wrap (Kafka's
-/// `DefaultRecordBatch.incrementSequence`).
+/// Adds `increment` to `sequence`, wrapping from 2³¹−1 to 0 (Kafka's `DefaultRecordBatch.incrementSequence`).
 pub(crate) fn add_sequence(sequence: i32, increment: i32) -> i32 {
     sequence.wrapping_add(increment) & i32::MAX
 }
 
-/// The batches that lie one after another in `bytes`.
+/// Iterates over the consecutive record batches in `bytes`.
 pub fn batches(bytes: &[u8]) -> Batches<'_> {
     Batches { bytes, at: 0 }
 }
 
-/// See [`batches`]. After an error (a part of a batch at the end is one:
-/// [`BatchError::Truncated`]) it yields nothing more.
+/// The iterator returned by [`batches`]. It ends after the first error; a partial batch at the end yields
+/// [`BatchError::Truncated`].
 #[derive(Debug, Clone)]
 pub struct Batches<'a> {
     bytes: &'a [u8],
@@ -378,7 +379,7 @@ impl<'a> Iterator for Batches<'a> {
         let parsed = BatchView::parse(rest);
         match parsed {
             Ok(batch) => self.at += batch.total_size(),
-            // Cut, so that the position stays and the next call finds the end.
+            // Truncate the input, so that the position is preserved and the next call returns `None`.
             Err(_) => self.bytes = &self.bytes[..self.at],
         }
         Some(parsed)
@@ -395,8 +396,7 @@ pub fn set_leader_epoch(batch: &mut [u8], epoch: i32) {
     put(batch, PARTITION_LEADER_EPOCH, epoch.to_be_bytes());
 }
 
-/// Sets who stamped the records and the greatest timestamp, and the CRC. `batch` is exactly one
-/// batch.
+/// Sets the timestamp type and maximum timestamp, and recomputes the CRC. `batch` must be exactly one batch.
 pub(crate) fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: TimestampType, max: i64) {
     let attributes = Attributes(i16::from_be_bytes(array(batch, ATTRIBUTES)));
     let attributes = attributes.with_timestamp_type(timestamp_type);
@@ -408,7 +408,7 @@ pub(crate) fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: Times
 /// Sets length and CRC from the bytes of a batch whose other fields are complete.
 pub(super) fn seal(batch: &mut [u8]) {
     let length = i32::try_from(batch.len() - LOG_OVERHEAD)
-        .expect("a batch is built of fewer bytes than its length field can say");
+        .expect("a batch's length must fit in an int32");
     put(batch, BATCH_LENGTH, length.to_be_bytes());
     set_crc(batch);
 }

@@ -1,7 +1,7 @@
-//! Builds a batch from records: load generators, coordinators, the cleaner and tests.
+//! Builds record batches. Used by coordinators, the log cleaner, load generators and tests.
 //!
-//! Invariant: what [`BatchBuilder::finish`] gives passes [`super::validate`]'s structural checks
-//! as long as offset deltas were not chosen by the caller.
+//! Invariant: the output of [`BatchBuilder::finish`] passes the structural checks of [`super::validate`], unless the
+//! caller chose the offset deltas.
 
 use super::batch::{
     self, Attributes, BatchView, HEADER_SIZE, MAGIC, NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_SEQUENCE, NO_TIMESTAMP,
@@ -10,7 +10,7 @@ use super::compression::{Codec, compress, compress_in_turns};
 use super::record::Record;
 use super::varint::{put_varint, put_varlong, varlong_size};
 
-/// Gathers records, uncompressed, and gives batches. Reusable by [`BatchBuilder::clear`].
+/// Accumulates uncompressed records and encodes them as a batch. Call [`BatchBuilder::clear`] to reuse it.
 #[derive(Debug, Clone)]
 pub struct BatchBuilder {
     base_offset: i64,
@@ -35,7 +35,7 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// No records, no producer, base offset 0, leader epoch -1, not compressed.
+    /// Creates an empty builder with no producer id, base offset 0, leader epoch -1 and no compression.
     pub fn new() -> Self {
         Self {
             base_offset: 0,
@@ -54,7 +54,8 @@ impl BatchBuilder {
         }
     }
 
-    /// No records, and else as that batch is.
+    /// Creates an empty builder with the base offset, leader epoch, producer and attributes of `batch`, but no delete
+    /// horizon.
     pub(super) fn like(batch: &BatchView<'_>, codec: Codec) -> Self {
         let attributes = batch.attributes().without_delete_horizon();
         let (id, epoch, sequence) = (batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
@@ -62,7 +63,7 @@ impl BatchBuilder {
         builder.base_offset(batch.base_offset()).producer(id, epoch, sequence).codec(codec)
     }
 
-    /// Says when the batch's tombstones may go: deltas of timestamps count from there.
+    /// Sets the time after which the batch's tombstones may be removed. It also becomes the base timestamp.
     #[must_use]
     pub(super) fn delete_horizon(mut self, horizon_ms: i64) -> Self {
         self.attributes = self.attributes.with_delete_horizon();
@@ -84,7 +85,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Makes the batch one of an idempotent producer.
+    /// Sets the producer id, epoch and base sequence of an idempotent producer.
     #[must_use]
     pub fn producer(mut self, id: i64, epoch: i16, base_sequence: i32) -> Self {
         self.producer_id = id;
@@ -107,7 +108,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the offset that deltas count from.
+    /// Sets the batch's base offset.
     #[must_use]
     pub fn base_offset(mut self, base_offset: i64) -> Self {
         self.base_offset = base_offset;
@@ -127,8 +128,8 @@ impl BatchBuilder {
         self.append_at(next, timestamp, key, value, headers);
     }
 
-    /// Appends a record at `offset_delta`, which is greater than the last one: a compacted batch
-    /// has gaps.
+    /// Appends a record at `offset_delta`, which must exceed the previous one. This allows gaps, as in a compacted
+    /// batch.
     pub(crate) fn append_at(
         &mut self,
         offset_delta: i32,
@@ -147,10 +148,11 @@ impl BatchBuilder {
         self.append_record(timestamp, &record);
     }
 
-    /// Appends a record at its own offset delta, with that `timestamp`. Its headers are copied as they are, for there may be millions.
+    /// Appends `record` with its original offset delta and the given `timestamp`. Headers are copied without parsing,
+    /// because there may be millions.
     pub(super) fn append_record(&mut self, timestamp: i64, record: &Record<'_>) {
         let Record { offset_delta, key, value, headers, header_count, .. } = *record;
-        assert!(offset_delta > self.last_offset_delta, "offsets increase in a batch");
+        assert!(offset_delta > self.last_offset_delta, "offsets must increase within a batch");
         if self.count == 0 && !self.attributes.has_delete_horizon() {
             self.base_timestamp = timestamp;
         }
@@ -182,12 +184,12 @@ impl BatchBuilder {
         self.count == 0
     }
 
-    /// Bytes of the batch, were it not compressed.
+    /// Returns the uncompressed size of the batch in bytes.
     pub fn size(&self) -> usize {
         HEADER_SIZE + self.records.len()
     }
 
-    /// Forgets the records, and keeps everything else.
+    /// Removes all records but keeps the builder's settings.
     pub fn clear(&mut self) {
         self.records.clear();
         self.count = 0;
@@ -196,14 +198,14 @@ impl BatchBuilder {
         self.max_timestamp = NO_TIMESTAMP;
     }
 
-    /// The batch.
+    /// Encodes and returns the batch.
     pub fn finish(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.size());
         self.finish_into(&mut out);
         out
     }
 
-    /// As [`BatchBuilder::finish`]; `work` is told how many bytes were compressed, and may take its time.
+    /// Like [`BatchBuilder::finish`], but reports compression work in bytes to `on_progress`, which may yield.
     pub(super) async fn finish_in_turns(&self, work: &impl AsyncFn(usize)) -> Vec<u8> {
         let mut out = vec![0; HEADER_SIZE];
         compress_in_turns(self.codec, self.level, &self.records, &mut out, work).await;
@@ -219,7 +221,7 @@ impl BatchBuilder {
         self.head(&mut out[at..]);
     }
 
-    /// Writes the header of a batch whose records are there.
+    /// Fills in the header of a batch whose records are already in `bytes`.
     fn head(&self, bytes: &mut [u8]) {
         let attributes = self.attributes.with_codec(self.codec);
         batch::put(bytes, batch::BASE_OFFSET, self.base_offset.to_be_bytes());
@@ -255,5 +257,5 @@ fn put_nullable(out: &mut Vec<u8>, field: Option<&[u8]>) {
 }
 
 fn length(n: usize) -> i32 {
-    i32::try_from(n).expect("a record is smaller than 2 GiB")
+    i32::try_from(n).expect("a record must be smaller than 2 GiB")
 }

@@ -1,14 +1,14 @@
-//! The four codecs of Kafka, as streams whose output is bounded.
+//! Streaming compression and decompression for Kafka's four codecs, with limits on the output size.
 //!
-//! Invariant: decompressing hostile bytes costs at most the cap in output, a fixed window of
-//! memory, and what the codec's own format needs: a block of LZ4, 4 MiB at most, the frame's window (128 MiB
-//! at most, touched only as output is produced) for zstd, and 22 times the input for a raw Snappy
-//! block, which is the most that Snappy can expand.
+//! Invariant: decompressing malicious input produces at most the caller's cap in output, and uses a fixed-size buffer
+//! plus the memory that the format requires:
+//! - LZ4: one block of at most 4 MiB.
+//! - zstd: the frame's window of at most 128 MiB, touched only as output is produced.
+//! - Snappy: one raw block, which expands at most 22-fold.
 //!
-//! Formats as the Java client reads and writes them: gzip members; Snappy in the framing of
-//! snappy-java ("xerial"), one such stream or several, with a bare block accepted too, as snappy-java
-//! does; one LZ4 frame of independent blocks; zstd frames. Garbage after a gzip member is refused:
-//! Java's reader passes over it, other clients' do not, and no client sends it.
+//! The formats match the Java client: gzip members; one or more Snappy streams in snappy-java ("xerial") framing, or a
+//! single raw block; one LZ4 frame of independent blocks; and zstd frames. Trailing garbage after a gzip member is
+//! rejected: Java's reader ignores it, but other clients do not, and no client sends it.
 
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -23,28 +23,28 @@ use super::record::{Malformed, Source};
 /// How the records of a batch are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     None,
-    /// RFC 1952.
+    /// gzip (RFC 1952).
     Gzip,
     /// Snappy blocks in xerial framing.
     Snappy,
     /// The LZ4 frame format.
     Lz4,
-    /// RFC 8878 (KIP-110).
+    /// Zstandard (RFC 8878, KIP-110).
     Zstd,
 }
 
 impl Codec {
-    /// All codecs, in the order of their numbers.
+    /// All codecs, ordered by id.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// The codec of an attribute number (0 to 4).
+    /// Returns the codec with the given id (0 to 4), or `None` if the id is undefined.
     pub fn from_id(id: u8) -> Option<Self> {
         Self::ALL.get(usize::from(id)).copied()
     }
 
-    /// The number in a batch's attributes.
+    /// Returns the codec id used in batch attributes.
     pub fn id(self) -> u8 {
         self as u8
     }
@@ -71,36 +71,37 @@ impl Codec {
     }
 }
 
-/// Why records do not decompress.
+/// An error in decompressing a batch's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CompressionError {
-    /// Attribute numbers 5 to 7.
+    /// The codec id is undefined (5 to 7).
     #[error("unknown compression type")]
     UnknownCodec,
-    /// The codec's format is broken, cut short, or followed by something else.
+    /// The compressed data is invalid, truncated or followed by trailing bytes.
     #[error("failed to decompress {} data", .0.name())]
     Corrupt(Codec),
     /// More output than the caller's cap, in bytes.
-    #[error("more than {0} bytes when decompressed")]
+    #[error("records exceed {0} bytes when decompressed")]
     TooLarge(usize),
 }
 
-/// Output bytes that one step of decompression produces at most.
+/// Maximum number of bytes produced by one decompression step.
 const WINDOW: usize = 32 * 1024;
-/// Bytes of a buffer that are kept between batches; a larger one is given back.
+/// Maximum size of a buffer that is kept for reuse between batches. Larger buffers are freed.
 const RETAINED: usize = 1024 * 1024;
-/// Bytes of a zstd context that are kept between batches: the windows of the usual levels fit.
+/// Maximum size of a zstd context that is kept for reuse between batches. Large enough for the common compression
+/// levels.
 const RETAINED_CONTEXT: usize = 16 * 1024 * 1024;
-/// What one block of Snappy may unpack to: it is unpacked at once. Xerial chunks hold 32 KiB; a bare block holds a whole
-/// batch, which clients fill before they compress it.
+/// Maximum decompressed size of a Snappy block, which must be decompressed in one step. Xerial chunks hold 32 KiB, but
+/// a raw block holds an entire batch.
 const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
-/// Snappy's densest element gives 64 bytes for 3.
+/// Snappy's maximum expansion ratio: a 3-byte element can produce 64 bytes.
 const SNAPPY_MAX_EXPANSION: usize = 22;
 
-/// Up to this level zstd's encoder chooses its tables itself: some tens of MB.
+/// The highest zstd level at which the encoder may choose its own table sizes, which then total tens of MB.
 const MOST_FOR_ITS_OWN_TABLES: i32 = 9;
-/// Above it they would take up to 800 MB, for it does not know how little comes. The logarithm of their size; a batch
-/// larger than the window only compresses a little less.
+/// Base-2 logarithm of zstd's window and table sizes at high levels. The defaults take up to 800 MB when the input size
+/// is unknown. A batch larger than the window just compresses slightly worse.
 const LARGEST_TABLES: u32 = 20;
 
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
@@ -117,18 +118,19 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Empty; memory comes with use.
+    /// Creates an empty scratch space. Buffers are allocated on first use.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Bytes that the buffers hold on to.
+    /// Returns the total capacity of the retained buffers in bytes.
     #[cfg(test)]
     pub(super) fn retained(&self) -> usize {
         self.window.capacity() + self.block.capacity()
     }
 
-    /// Starts to decompress `input`, giving at most `cap` bytes.
+    /// Starts decompressing `input`, with an output limit of `cap` bytes. The output is also written to `copy`, if
+    /// given.
     pub(super) fn stream<'a>(
         &'a mut self,
         codec: Codec,
@@ -167,8 +169,8 @@ impl std::fmt::Debug for Scratch {
 /// Decompresses all of `input` into `out`, which is cleared first.
 ///
 /// # Errors
-/// `input` is not exactly `codec`'s format, or gives more than `cap` bytes. What `out` then holds
-/// is of no meaning.
+/// Fails if `input` is not valid for `codec` or decompresses to more than `cap` bytes. The contents of `out` are then
+/// unspecified.
 pub fn decompress(
     codec: Codec,
     input: &[u8],
@@ -184,7 +186,7 @@ pub fn decompress(
     Ok(())
 }
 
-/// As [`decompress`]; `work` is told of each window's bytes, and may take its time.
+/// Like [`decompress`], but reports the bytes produced by each step to `on_progress`, which may yield.
 pub(super) async fn decompress_in_turns(
     codec: Codec,
     input: &[u8],
@@ -205,16 +207,15 @@ pub(super) async fn decompress_in_turns(
     Ok(())
 }
 
-/// Appends `input`, compressed, to `out`. `level` is the codec's own (see
-/// [`Codec::default_level`]); it is clamped to what the codec knows. Snappy has none, and the LZ4
-/// encoder used here has only its fast one.
+/// Compresses `input` and appends it to `out`. `level` is codec-specific (see [`Codec::default_level`]), and an
+/// out-of-range value is replaced with a valid one. Snappy and LZ4 ignore it.
 pub fn compress(codec: Codec, level: i32, input: &[u8], out: &mut Vec<u8>) {
     let mut encoder = Encoder::new(codec, level, std::mem::take(out), usize::MAX, Some(input.len()));
     encoder.write(input);
-    *out = encoder.finish().expect("there is no bound on it");
+    *out = encoder.finish().expect("an encoder without a size limit cannot overflow");
 }
 
-/// As [`compress`]; `work` is told how many bytes were compressed, and may take its time.
+/// Like [`compress`], but reports the work of each step, in bytes, to `on_progress`, which may yield.
 pub(super) async fn compress_in_turns(
     codec: Codec,
     level: i32,
@@ -225,13 +226,13 @@ pub(super) async fn compress_in_turns(
     let mut encoder = Encoder::new(codec, level, std::mem::take(out), usize::MAX, Some(input.len()));
     for part in input.chunks(WINDOW) {
         encoder.write(part);
-        // To compress takes several times as long as the other way.
+        // Compression is several times slower than decompression.
         work(part.len() * 4).await;
     }
-    *out = encoder.finish().expect("there is no bound on it");
+    *out = encoder.finish().expect("an encoder without a size limit cannot overflow");
 }
 
-/// Compresses what it is given, up to a bound on the result.
+/// A streaming compressor with a limit on the output size.
 pub(super) struct Encoder(Writer);
 
 enum Writer {
@@ -245,7 +246,8 @@ enum Writer {
 const INFALLIBLE: &str = "a write to memory does not fail";
 
 impl Encoder {
-    /// Appends to `out`, which becomes `most` bytes long at most. `size`, if it is known, is that of all that will be written.
+    /// Creates an encoder that appends to `out`, up to a total length of `max` bytes. `size` is the total input size,
+    /// if known.
     pub(super) fn new(codec: Codec, level: i32, out: Vec<u8>, most: usize, size: Option<usize>) -> Self {
         let mut out = Bounded { bytes: out, most, is_over: false };
         Self(match codec {
@@ -265,27 +267,27 @@ impl Encoder {
                 Writer::Snappy { block: Vec::with_capacity(XERIAL_BLOCK), out }
             }
             Codec::Lz4 => {
-                // 64 KiB independent blocks: Kafka's own choice, and all that its reader accepts
-                // without a larger buffer.
+                // Independent 64 KiB blocks, as Kafka writes them. Larger blocks would need a larger buffer in its
+                // reader.
                 let info = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
                 Writer::Lz4(FrameEncoder::with_frame_info(info, out))
             }
             Codec::Zstd => {
                 let encoder = zstd::stream::write::Encoder::new(out, level);
-                let mut encoder = encoder.expect("zstd clamps the level; it fails for want of memory alone");
-                // For a few bytes it then clears small tables, and not some hundred KB.
-                encoder.set_pledged_src_size(size.map(|size| size as u64)).expect("nothing is written yet");
+                let mut encoder = encoder.expect("creating a zstd encoder fails only when out of memory");
+                // If zstd knows that the input is small, it initialises small tables instead of hundreds of KB.
+                encoder.set_pledged_src_size(size.map(|size| size as u64)).expect("the zstd input size is set before any data is written");
                 if level > MOST_FOR_ITS_OWN_TABLES {
                     let tables = [CParameter::WindowLog, CParameter::HashLog, CParameter::ChainLog];
                     let set = tables.into_iter().try_for_each(|table| encoder.set_parameter(table(LARGEST_TABLES)));
-                    set.expect("zstd knows these sizes");
+                    set.expect("zstd must accept the configured table sizes");
                 }
                 Writer::Zstd(encoder)
             }
         })
     }
 
-    /// Takes more.
+    /// Feeds `input` to the compressor.
     pub(super) fn write(&mut self, mut input: &[u8]) {
         match &mut self.0 {
             Writer::Plain(out) => out.put(input),
@@ -305,7 +307,7 @@ impl Encoder {
         }
     }
 
-    /// All of it; `None` if that is more than the bound.
+    /// Returns the compressed output, or `None` if it exceeded the size limit.
     pub(super) fn finish(self) -> Option<Vec<u8>> {
         let out = match self.0 {
             Writer::Plain(out) => out,
@@ -324,13 +326,13 @@ impl Encoder {
 }
 
 fn compress_block(block: &mut Vec<u8>, out: &mut Bounded) {
-    let compressed = snap::raw::Encoder::new().compress_vec(block).expect("a block is far below Snappy's bound");
+    let compressed = snap::raw::Encoder::new().compress_vec(block).expect("a 32 KiB block is within Snappy's input size limit");
     out.put(&(compressed.len() as u32).to_be_bytes());
     out.put(&compressed);
     block.clear();
 }
 
-/// Memory that takes no more than it may hold, and says so.
+/// An output buffer with a size limit. Once the limit is exceeded, it sets a flag and discards further writes.
 struct Bounded {
     bytes: Vec<u8>,
     most: usize,
@@ -357,7 +359,7 @@ impl Write for Bounded {
     }
 }
 
-/// Decompressed bytes, a window at a time.
+/// A streaming decompressor that buffers one window of output at a time.
 pub(super) struct Stream<'a> {
     codec: Codec,
     decoder: Decoder<'a>,
@@ -366,12 +368,12 @@ pub(super) struct Stream<'a> {
     filled: usize,
     produced: usize,
     cap: usize,
-    /// Is given all that comes out of the stream.
+    /// An encoder that receives all decompressed output, for recompression.
     copy: Option<Encoder>,
 }
 
 impl Stream<'_> {
-    /// Replaces the window by the next bytes; false at a proper end.
+    /// Decompresses the next bytes into the window. Returns false at the end of the stream.
     fn fill(&mut self) -> Result<bool, CompressionError> {
         let read = match &mut self.decoder {
             Decoder::Plain(reader) => reader.read(self.window),
@@ -395,17 +397,18 @@ impl Stream<'_> {
         Ok(self.filled > 0)
     }
 
-    /// Whether all is read. Finding out also checks the codec's trailer.
+    /// Returns true if all output has been consumed. Reaching the end also verifies the codec's trailer.
     pub(super) fn at_end(&mut self) -> Result<bool, CompressionError> {
         Ok(self.at == self.filled && !self.fill()?)
     }
 
-    /// The encoder that was given all that has come out.
+    /// Returns the encoder that received a copy of the decompressed output.
     pub(super) fn into_copy(self) -> Option<Encoder> {
         self.copy
     }
 
-    /// Passes over bytes, as far as the window has them, but over one at least; gives how many were not.
+    /// Skips up to `n` bytes within the current window, refilling it first if it is empty. Returns the number of bytes
+    /// left to skip.
     pub(super) fn pass_some(&mut self, n: u64) -> Result<u64, StreamError> {
         if self.at == self.filled {
             self.refill()?;
@@ -420,7 +423,7 @@ impl Stream<'_> {
     }
 }
 
-/// Why records do not come out of a stream.
+/// An error in reading records from a compressed stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum StreamError {
     #[error(transparent)]
@@ -429,7 +432,7 @@ pub(super) enum StreamError {
     Compression(#[from] CompressionError),
 }
 
-/// Fields are passed over, never gathered, so that the window is all the memory a record needs.
+/// Skips keys, values and headers instead of collecting them, so parsing needs no memory beyond the window.
 impl Source for Stream<'_> {
     type Bytes = ();
     type Error = StreamError;
@@ -478,12 +481,12 @@ fn zstd_reader<'a>(
     context: &'a mut Option<DCtx<'static>>,
     input: &'a [u8],
 ) -> Result<zstd::stream::read::Decoder<'a, &'a [u8]>, CompressionError> {
-    // Zstd takes nothing as zero frames; the Java reader fails on it.
+    // zstd accepts empty input as zero frames, but the Java reader rejects it.
     if input.is_empty() {
         return Err(CompressionError::Corrupt(Codec::Zstd));
     }
     let context = context.get_or_insert_with(DCtx::create);
-    // The decoder resets the session first, which an earlier batch may have left in its middle.
+    // The decoder first resets the session, which an earlier batch may have left unfinished.
     Ok(zstd::stream::read::Decoder::with_context(input, context))
 }
 
@@ -491,7 +494,7 @@ pub(super) fn invalid() -> io::Error {
     ErrorKind::InvalidData.into()
 }
 
-/// Xerial chunks, each a big-endian length and a Snappy block; or one bare block.
+/// Decompresses xerial-framed Snappy (blocks with big-endian length prefixes) or a single raw block.
 struct SnappyReader<'a> {
     input: &'a [u8],
     framed: bool,
@@ -509,7 +512,7 @@ impl<'a> SnappyReader<'a> {
 
     fn next_block(&mut self) -> io::Result<()> {
         let chunk = if self.framed {
-            // One stream may follow another, as snappy-java takes them; no chunk is as long as the magic number says.
+            // snappy-java accepts concatenated streams. The magic number cannot be mistaken for a valid chunk length.
             if self.input.len() >= XERIAL_HEADER && self.input.starts_with(&XERIAL_MAGIC) {
                 self.input = &self.input[XERIAL_HEADER..];
                 return Ok(());

@@ -16,14 +16,15 @@ pub const MARKER_SIZE: usize = 78;
 
 const VERSION: i16 = 0;
 
-/// What a control record says (Kafka's `ControlRecordType`).
+/// The type of a control record (Kafka's `ControlRecordType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ControlRecordType {
     /// The producer's transaction was aborted.
     Abort,
     /// The producer's transaction was committed.
     Commit,
-    /// Something else: leader changes, snapshot headers, KRaft votes. No effect on transactions.
+    /// Any other type, such as a leader change, snapshot header or KRaft voter record. These do not affect
+    /// transactions.
     Other(i16),
 }
 
@@ -45,16 +46,16 @@ impl ControlRecordType {
     }
 }
 
-/// How a transaction ended, as a marker says it.
+/// The contents of a transaction's commit or abort marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndTransactionMarker {
     /// Whether the transaction was committed; if not, aborted.
     pub committed: bool,
     /// The transaction's producer.
     pub producer_id: i64,
-    /// Its epoch; under transactions version 2 one more than that of the data (KIP-890).
+    /// The producer epoch. With transaction version 2 it is one higher than the epoch of the data (KIP-890).
     pub producer_epoch: i16,
-    /// Epoch of the coordinator that decided, which fences older ones.
+    /// Epoch of the coordinator that ended the transaction, used to fence older coordinators.
     pub coordinator_epoch: i32,
 }
 
@@ -64,8 +65,8 @@ pub enum ControlError {
     /// The control bit is not set.
     #[error("not a control batch")]
     NotControl,
-    /// No record, more than one, or a compressed one.
-    #[error("a control batch holds one record, not compressed")]
+    /// The batch is compressed or does not contain exactly one record.
+    #[error("a control batch must contain exactly one uncompressed record")]
     NotOneRecord,
     /// The record does not parse.
     #[error(transparent)]
@@ -75,8 +76,8 @@ pub enum ControlError {
     Schema,
 }
 
-/// The batch that records a transaction's end, at `timestamp` (ms since 1970). Base offset and
-/// leader epoch are set when it is appended.
+/// Builds the control batch for a transaction marker. `timestamp` is the Unix time in milliseconds. The base offset and
+/// leader epoch are set on append.
 pub fn end_transaction_marker(marker: &EndTransactionMarker, timestamp: i64) -> Vec<u8> {
     let kind = if marker.committed { ControlRecordType::Commit } else { ControlRecordType::Abort };
     let mut key = [0; 4];
@@ -91,14 +92,14 @@ pub fn end_transaction_marker(marker: &EndTransactionMarker, timestamp: i64) -> 
         .control(true);
     builder.append(timestamp, Some(&key), Some(&value), &[]);
     let batch = builder.finish();
-    assert_eq!(batch.len(), MARKER_SIZE, "every field has a fixed length");
+    assert_eq!(batch.len(), MARKER_SIZE, "a transaction marker must have a fixed size");
     batch
 }
 
-/// The type of the record in a control batch.
+/// Returns the type of the record in a control batch.
 ///
 /// # Errors
-/// The batch is no control batch, or its one record is malformed.
+/// Fails if `batch` is not a control batch or its record is malformed.
 #[cfg(test)]
 pub(crate) fn control_record_type(batch: &BatchView<'_>) -> Result<ControlRecordType, ControlError> {
     control_record(batch).map(|(kind, _)| kind)
@@ -151,7 +152,8 @@ fn control_record<'a>(batch: &BatchView<'a>) -> Result<ControlRecord<'a>, Contro
     Ok((ControlRecordType::from_id(kind), record.value))
 }
 
-/// Later versions may only append fields, so what follows is not looked at.
+/// Reads an int16 and returns it with the remaining bytes. Trailing bytes are allowed, because later versions may
+/// append fields.
 fn read_i16(bytes: &[u8]) -> Result<(i16, &[u8]), ControlError> {
     let (first, rest) = bytes.split_first_chunk().ok_or(ControlError::Schema)?;
     Ok((i16::from_be_bytes(*first), rest))

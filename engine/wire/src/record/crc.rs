@@ -1,17 +1,18 @@
-//! The CRC-32C of a concatenation, from those of its parts.
+//! Computes the CRC-32C of a concatenation from the CRCs of its parts.
 //!
-//! A batch's bytes are passed once, when its own CRC is checked; the journal's and the segments' checksums over
-//! the same bytes follow from that one by arithmetic. A checksum that was never taken from memory again also
-//! tells, at the next read, of bytes that changed in memory after the check.
+//! A batch is checksummed only once, during validation. The journal and segment checksums over the same bytes are
+//! derived from that CRC. Because they are not recomputed from memory, a later read also detects corruption that
+//! occurred in memory after validation.
 //!
-//! Bits stand reflected, as in the CRC itself: the highest bit is the coefficient of x⁰ (RFC 3720, appendix B.4).
+//! Polynomials are bit-reflected, as in the CRC itself: the highest bit is the coefficient of x⁰ (RFC 3720, appendix
+//! B.4).
 
 /// The CRC-32C polynomial (Castagnoli) without its x³².
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// x⁰.
+/// The polynomial 1 (x⁰) in bit-reflected form.
 const ONE: u32 = 1 << 31;
 
-/// `x^(8 · 2^n)` for each n: what a CRC is multiplied by when 2^n bytes follow.
+/// Entry n is `x^(8 · 2^n)`: the factor that shifts a CRC past 2^n appended bytes.
 const BEHIND_BYTES: [u32; 64] = {
     let mut powers = [0; 64];
     // x⁸.
@@ -24,7 +25,7 @@ const BEHIND_BYTES: [u32; 64] = {
     powers
 };
 
-/// The product of two polynomials, modulo the CRC's.
+/// Multiplies two polynomials modulo the CRC-32C polynomial.
 const fn product(a: u32, b: u32) -> u32 {
     let (mut sum, mut shifted, mut bit) = (0, b, ONE);
     while bit != 0 {
@@ -37,7 +38,7 @@ const fn product(a: u32, b: u32) -> u32 {
     sum
 }
 
-/// The CRC-32C of some bytes followed by `second_len` others, of which `first` and `second` are the CRCs.
+/// Returns the CRC-32C of two concatenated byte strings, given their CRCs and the length of the second.
 pub fn concatenated(first: u32, second: u32, second_len: usize) -> u32 {
     let mut moved = first;
     let mut rest = second_len;
@@ -60,7 +61,7 @@ mod tests {
             for cut in [0, 1, 20, 21, 4095, 4096, 100_000] {
                 let (first, second) = bytes[..end].split_at(cut.min(end));
                 let crc = concatenated(crc32c(first), crc32c(second), second.len());
-                assert_eq!(crc, crc32c(&bytes[..end]), "{cut} of {end}");
+                assert_eq!(crc, crc32c(&bytes[..end]), "{end} bytes split at {cut}");
             }
         }
     }

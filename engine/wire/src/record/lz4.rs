@@ -1,8 +1,8 @@
-//! One LZ4 frame of independent blocks, as Kafka's `Lz4BlockInputStream` reads it.
+//! A decoder for one LZ4 frame of independent blocks, compatible with Kafka's `Lz4BlockInputStream`.
 //!
-//! Work and memory follow what comes and what it unpacks to, not the largest block that a frame announces: some clients always
-//! announce 4 MiB. Blocks are held to the rules of liblz4, by which other clients read them (`LZ4_decompress_safe`): what its
-//! decoder refuses nobody but the broker could read.
+//! Time and memory depend on the actual data, not on the frame's declared maximum block size, which some clients always
+//! set to 4 MiB. Blocks must also satisfy the rules of liblz4 (`LZ4_decompress_safe`), so that the broker never accepts
+//! data that other clients cannot read.
 
 use std::hash::Hasher as _;
 use std::io::{self, Read};
@@ -12,48 +12,48 @@ use twox_hash::XxHash32;
 use super::compression::invalid;
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// Version 1, and the bits of the flags that may be set.
+/// The frame flag bits for format version 1. The other permitted flags follow.
 const VERSION: u8 = 0b0100_0000;
 const INDEPENDENT_BLOCKS: u8 = 0b0010_0000;
 const BLOCK_CHECKSUMS: u8 = 0b0001_0000;
 const CONTENT_SIZE: u8 = 0b0000_1000;
 const CONTENT_CHECKSUM: u8 = 0b0000_0100;
-/// Set in the size of a block that is not compressed.
+/// The bit in a block's size field that marks the block as uncompressed.
 const IS_PLAIN: u32 = 1 << 31;
 
-/// LZ4's densest sequence gives 255 bytes for one.
+/// LZ4's maximum expansion ratio: one input byte can produce 255 bytes.
 const MAX_EXPANSION: usize = 255;
-/// A block ends with so many literals at least.
+/// Minimum number of literal bytes at the end of a block.
 const LAST_LITERALS: usize = 5;
-/// The last match begins so long before the end of a full block.
+/// Minimum distance in bytes from the start of the last match to the end of a full block.
 const MATCH_LIMIT: usize = 12;
-/// What follows literals, unless they are the last: an offset, a token, and the last literals.
+/// Minimum number of bytes after non-final literals: a match offset, a token and the final literals.
 const LEAST_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 
-/// Unpacks a frame block by block.
+/// Decompresses an LZ4 frame one block at a time.
 pub(super) struct Lz4Reader<'a> {
     input: &'a [u8],
     flags: u8,
-    /// The largest that a block may unpack to, in bytes.
+    /// Maximum decompressed size of a block, in bytes.
     most: usize,
     content_size: Option<u64>,
     produced: u64,
     content: XxHash32,
-    /// The last block, if it was compressed.
+    /// The decompressed contents of the current block, if it was compressed.
     block: &'a mut Vec<u8>,
-    /// And if it was not.
+    /// The contents of the current block, if it was stored uncompressed.
     plain: &'a [u8],
-    /// So much of it is given.
+    /// The read position within the current block.
     at: usize,
     ended: bool,
 }
 
 impl<'a> Lz4Reader<'a> {
-    /// Begins to read a frame; `block` is memory that is used again.
+    /// Parses the frame header. `block` is a reusable buffer.
     ///
     /// # Errors
-    /// If its header is not one that Kafka takes.
+    /// Fails if Kafka would reject the header.
     pub(super) fn new(input: &'a [u8], block: &'a mut Vec<u8>) -> io::Result<Lz4Reader<'a>> {
         let mut rest = input.strip_prefix(&MAGIC).ok_or_else(invalid)?;
         let described = rest;
@@ -93,7 +93,7 @@ impl<'a> Lz4Reader<'a> {
         if self.plain.is_empty() { self.block } else { self.plain }
     }
 
-    /// Unpacks the next block; at the end mark the frame must be over, and as it said.
+    /// Decompresses the next block. At the end mark, verifies the content size and checksum and that no input remains.
     fn next_block(&mut self) -> io::Result<()> {
         (self.at, self.plain) = (0, &[]);
         self.block.clear();
@@ -106,7 +106,7 @@ impl<'a> Lz4Reader<'a> {
             return if is_whole && is_all { Ok(()) } else { Err(invalid()) };
         }
         let len = (size & !IS_PLAIN) as usize;
-        // Java takes an empty block for the end.
+        // Java treats an empty block as the end mark.
         if len == 0 || len > self.most {
             return Err(invalid());
         }
@@ -123,7 +123,7 @@ impl<'a> Lz4Reader<'a> {
             let unpacked = unpacked_size(bytes, self.most).ok_or_else(invalid)?;
             self.block.resize(unpacked, 0);
             let written = lz4_flex::block::decompress_into(bytes, self.block).map_err(|_| invalid())?;
-            assert_eq!(written, unpacked, "a block unpacks to what its sequences say");
+            assert_eq!(written, unpacked, "an LZ4 block must decompress to its precomputed size");
         }
         self.produced += self.current().len() as u64;
         if self.flags & CONTENT_CHECKSUM != 0 {
@@ -155,7 +155,8 @@ fn take<const N: usize>(input: &mut &[u8]) -> io::Result<[u8; N]> {
     Ok(*bytes)
 }
 
-/// What a block unpacks to; `None` if liblz4 would refuse it, given room for `most` bytes. Offsets are not looked at.
+/// Returns a block's decompressed size, or `None` if liblz4 would reject it with an output buffer of `max_block_size`
+/// bytes. Match offsets are not checked.
 fn unpacked_size(block: &[u8], most: usize) -> Option<usize> {
     let (mut at, mut size) = (0, 0);
     loop {
@@ -177,7 +178,7 @@ fn unpacked_size(block: &[u8], most: usize) -> Option<usize> {
     }
 }
 
-/// A length whose first four bits are in the token.
+/// Reads a literal or match length, given its four bits from the token.
 fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
     let mut length = usize::from(in_token);
     if in_token == 15 {
@@ -190,7 +191,7 @@ fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
             }
         }
     }
-    // No more can come of so few bytes, whatever is added up.
+    // A block of this size cannot expand to more than this.
     (length <= block.len() * MAX_EXPANSION).then_some(length)
 }
 
@@ -198,7 +199,7 @@ fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// A frame of these blocks, with a checksum of the content if that is given.
+    /// Builds a frame from `blocks`, with a content checksum if `content` is given.
     fn frame(blocks: &[&[u8]], flags: u8, content: Option<&[u8]>) -> Vec<u8> {
         let flags = VERSION | INDEPENDENT_BLOCKS | flags | if content.is_some() { CONTENT_CHECKSUM } else { 0 };
         let mut frame = MAGIC.to_vec();
@@ -216,11 +217,11 @@ mod tests {
     fn read(frame: &[u8]) -> io::Result<Vec<u8>> {
         let (mut block, mut out) = (Vec::new(), Vec::new());
         Lz4Reader::new(frame, &mut block)?.read_to_end(&mut out)?;
-        assert!(block.capacity() <= 2 * out.len().max(64), "memory follows what comes: {}", block.capacity());
+        assert!(block.capacity() <= 2 * out.len().max(64), "the buffer must be proportional to the output, but has {} bytes", block.capacity());
         Ok(out)
     }
 
-    /// One literal, a match of `length` with it, and these literals.
+    /// Builds a block of one literal, a match of `length` bytes, and the final literals `last`.
     fn block(length: u8, last: &[u8]) -> Vec<u8> {
         let mut block = vec![0x10 | (length - 4), b'a', 1, 0, (last.len() as u8) << 4];
         block.extend(last);
@@ -231,15 +232,15 @@ mod tests {
     fn a_frame_gives_its_content_and_nothing_else_passes_for_one() {
         let content = b"aaaaaaaaabcdefaaaaaghijk";
         let good = frame(&[&block(8, b"bcdef"), &block(4, b"ghijk")], 0, Some(content));
-        assert_eq!(read(&good).expect("a frame"), content);
+        assert_eq!(read(&good).expect("the frame must be valid"), content);
         for len in 0..good.len() {
-            assert!(read(&good[..len]).is_err(), "cut to {len}");
+            assert!(read(&good[..len]).is_err(), "a frame truncated to {len} bytes must be rejected");
         }
-        assert!(read(&[&good[..], &[0]].concat()).is_err(), "something follows");
+        assert!(read(&[&good[..], &[0]].concat()).is_err(), "trailing bytes must be rejected");
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
-            // The last token of a block has bits that mean nothing.
+            // The last token of a block has unused bits.
             assert!(read(&bad).map_or(true, |read| read == content), "byte {at}");
         }
     }
@@ -249,14 +250,14 @@ mod tests {
         for last in 0..5 {
             assert!(read(&frame(&[&block(8, &b"bcdef"[..last])], 0, None)).is_err(), "{last} literals at the end");
         }
-        assert!(read(&frame(&[&[0x50, 1, 2, 3, 4, 5]], 0, None)).is_ok(), "without a match all is the end");
+        assert!(read(&frame(&[&[0x50, 1, 2, 3, 4, 5]], 0, None)).is_ok(), "a block of only literals is valid");
         assert!(read(&frame(&[&[]], 0, None)).is_err());
         let mut plain = frame(&[b"plain"], 0, None);
         plain[10] |= 0x80;
-        assert_eq!(read(&plain).expect("it is not compressed"), b"plain");
+        assert_eq!(read(&plain).expect("an uncompressed block is valid"), b"plain");
         let mut empty = frame(&[&[]], 0, None);
         empty[10] |= 0x80;
-        assert!(read(&empty).is_err(), "Java takes it for the end");
+        assert!(read(&empty).is_err(), "an empty block must be rejected, because Java treats it as the end mark");
     }
 
     #[test]
@@ -279,8 +280,8 @@ mod tests {
             unpacked_size(&block, most)
         };
         assert_eq!(sized(100, most - 105, 5), Some(most));
-        assert_eq!(sized(100, most - 104, 5), None, "it is larger than a block may be");
+        assert_eq!(sized(100, most - 104, 5), None, "a block above the maximum size must be rejected");
         assert_eq!(sized(most - 16, 4, 12), Some(most));
-        assert_eq!(sized(most - 11, 4, 7), None, "a match begins too late");
+        assert_eq!(sized(most - 11, 4, 7), None, "a match too close to the end of the block must be rejected");
     }
 }

@@ -1,11 +1,8 @@
-//! Kafka v2 record batches: reading, checking, building and compressing them.
+//! Kafka v2 record batches: parsing, validation, building and compression.
 //!
-//! Everything here works on byte slices and is a pure function of them. Nothing read from a slice
-//! is trusted before it was checked against the slice's length, so hostile bytes give an error and
-//! never a panic, and no allocation is sized by a number that a client wrote.
-//!
-//! This layer knows no files, no sockets, no clock (the time of an append is an argument), no
-//! partitions and no request formats.
+//! All functions are pure and operate on byte slices; the append time is passed as an argument. Every length is checked
+//! against the input, so malicious data produces an error rather than a panic, and no allocation is sized by an
+//! unchecked client-supplied number.
 
 pub mod batch;
 pub mod builder;
@@ -13,7 +10,7 @@ pub mod compression;
 pub mod control;
 pub mod crc;
 mod lz4;
-#[expect(clippy::module_inception, reason = "the layer and one record of it have the same name in Kafka too")]
+#[expect(clippy::module_inception, reason = "Kafka also uses the name `record` for both the package and the type")]
 pub mod record;
 pub mod retain;
 pub mod validate;

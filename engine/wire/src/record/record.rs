@@ -1,18 +1,19 @@
-//! The records inside a batch, once they are not compressed.
+//! Parsing of the individual records in a batch, after decompression.
 //!
-//! A record is: varint length of what follows, attributes i8 (unused), varlong timestamp delta,
-//! varint offset delta, key and value (varint length, -1 for null; bytes), varint header
-//! count, and headers (key, never null; value) (Kafka's `DefaultRecord`).
+//! A record (Kafka's `DefaultRecord`) consists of a varint length, an unused attributes byte, a varlong timestamp
+//! delta, a varint offset delta, the key, the value, a varint header count and the headers. Keys and values have a
+//! varint length prefix, -1 for null. A header is a non-null key and a value.
 //!
-//! Invariant: a record that was yielded fills exactly the length it claims, with every field
-//! inside. The same parser reads a slice, giving parts of it, and a decompressing stream, giving
-//! nothing but the numbers: [`Source`] is the difference.
+//! The parser is generic over a [`Source`]: from a slice it returns subslices, and from a decompressing stream it
+//! returns only the numeric fields.
+//!
+//! Invariant: the fields of a returned record exactly fill its declared length.
 
 use thiserror::Error;
 
 use super::compression::{Stream, StreamError};
 
-/// How a records section breaks the format.
+/// A format error in the records section of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Malformed {
     /// The section ends inside a record, or before as many records as the header counts.
@@ -21,7 +22,7 @@ pub enum Malformed {
     /// Bytes follow the last record.
     #[error("Incorrect declared batch size, records still remaining in file")]
     TrailingBytes,
-    /// A varint that its type cannot hold.
+    /// A varint is too large for its type.
     #[error("Variable length integer is too long")]
     Varint,
     /// A negative record length, or a field that passes its record's end.
@@ -33,7 +34,7 @@ pub enum Malformed {
     /// A header whose key is null.
     #[error("Invalid negative header key size")]
     HeaderKey,
-    /// A record whose fields end before the record does, or after.
+    /// The total size of a record's fields differs from its declared length.
     #[error("Invalid record size: the fields do not fill the record")]
     RecordSize,
 }
@@ -51,7 +52,7 @@ pub struct Record<'a> {
     pub key: Option<&'a [u8]>,
     /// The value, if not null; a null is a tombstone to compaction.
     pub value: Option<&'a [u8]>,
-    /// As they are encoded, without their count.
+    /// The encoded headers, excluding the header count.
     pub(super) headers: &'a [u8],
     pub(super) header_count: i32,
 }
@@ -63,7 +64,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// See [`Record::headers`]. Keys should be UTF-8; nobody has checked.
+/// The iterator returned by [`Record::headers`]. Header keys should be UTF-8, but this is not validated.
 #[derive(Debug, Clone)]
 pub struct Headers<'a> {
     source: SliceSource<'a>,
@@ -80,12 +81,12 @@ impl<'a> Iterator for Headers<'a> {
         self.left -= 1;
         let end = self.source.total;
         let header = read_header(&mut self.source, end);
-        Some(header.expect("the headers of a yielded record were parsed once"))
+        Some(header.expect("the headers were validated when the record was parsed"))
     }
 }
 
-/// The records of an uncompressed section, strictly `count` of them. Yields an error once, as the
-/// last item, if the section breaks the format anywhere up to that point.
+/// An iterator over an uncompressed records section that must hold exactly `count` records. It ends after yielding the
+/// first format error.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
     source: SliceSource<'a>,
@@ -93,7 +94,7 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Reads `section` as `count` records; a negative count is as zero.
+    /// Creates an iterator over `count` records in `section`. A negative count is treated as zero.
     pub fn new(section: &'a [u8], count: i32) -> Self {
         Self { source: SliceSource::new(section), left: count.max(0) }
     }
@@ -131,18 +132,18 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// What records are parsed from.
+/// An input for the record parser: a slice or a decompressing stream.
 pub(super) trait Source {
-    /// What [`Source::take`] gives of the bytes it passes.
+    /// The result of [`Source::take`]: a subslice, or `()` if the bytes are skipped.
     type Bytes;
-    /// [`Malformed`], or also a failure of the source itself.
+    /// Covers [`Malformed`] and any errors of the source itself.
     type Error: From<Malformed>;
 
-    /// The next byte.
+    /// Reads the next byte.
     fn byte(&mut self) -> Result<u8, Self::Error>;
-    /// The next `n` bytes.
+    /// Consumes the next `n` bytes.
     fn take(&mut self, n: u64) -> Result<Self::Bytes, Self::Error>;
-    /// Bytes passed so far.
+    /// Returns the number of bytes consumed so far.
     fn position(&self) -> u64;
     /// The bytes from an earlier position to the present one.
     fn since(&self, position: u64) -> Self::Bytes;
@@ -201,13 +202,13 @@ pub(super) fn read_record<S: Source>(source: &mut S) -> Result<Parsed<S::Bytes>,
     read_fields(source, end)
 }
 
-/// Reads a record's length; gives the position of its end.
+/// Reads a record's length prefix and returns the position at which the record ends.
 fn read_end<S: Source>(source: &mut S) -> Result<u64, S::Error> {
     let length = u64::try_from(source.varint()?).map_err(|_| Malformed::FieldLength)?;
     Ok(source.position() + length)
 }
 
-/// Reads what follows a record's length.
+/// Reads the fields that follow a record's length prefix.
 fn read_fields<S: Source>(source: &mut S, end: u64) -> Result<Parsed<S::Bytes>, S::Error> {
     let attributes = source.byte()? as i8;
     let timestamp_delta = source.varlong()?;
@@ -234,7 +235,7 @@ fn read_fields<S: Source>(source: &mut S, end: u64) -> Result<Parsed<S::Bytes>, 
     })
 }
 
-/// A header is at least its two lengths.
+/// Checks that `count` headers can fit in the rest of the record. Each takes at least two bytes.
 fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malformed> {
     let room = end.saturating_sub(headers_at) / 2;
     match u64::try_from(count) {
@@ -243,10 +244,11 @@ fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malfo
     }
 }
 
-/// A record of at most so many bytes is read in one turn.
+/// Records up to this size in bytes are parsed without yielding.
 const SHORT_RECORD: u64 = 64 * 1024;
 
-/// Reads the next record of a stream, in turns; `told` is how far `work` knows already.
+/// Reads the next record from `stream`, periodically calling `on_progress`, which may yield. `reported` is the stream
+/// position up to which progress has been reported.
 pub(super) async fn next_record(
     stream: &mut Stream<'_>,
     told: &mut u64,
@@ -266,8 +268,8 @@ pub(super) async fn next_record(
     Ok(record)
 }
 
-/// As [`read_fields`] for a stream, which has none of a record's bytes, in turns: a single record may be as large as
-/// what hostile bytes unpack to.
+/// Like [`read_fields`], but yields while skipping field contents. In a malicious batch, one record can span the entire
+/// decompressed size.
 async fn pass_fields(stream: &mut Stream<'_>, end: u64, work: &impl AsyncFn(usize)) -> Result<Parsed<()>, StreamError> {
     let attributes = stream.byte()? as i8;
     let timestamp_delta = stream.varlong()?;
@@ -304,7 +306,7 @@ async fn pass_nullable(
     Ok(Some(()))
 }
 
-/// What a field costs beside its bytes, in bytes: a record may have millions of empty ones.
+/// The fixed cost charged per field, in byte equivalents, because a record may have millions of empty fields.
 const NULLABLE_WORK: usize = 8;
 
 type Header<B> = (B, Option<B>);
@@ -315,7 +317,8 @@ fn read_header<S: Source>(source: &mut S, end: u64) -> Result<Header<S::Bytes>, 
     Ok((key, value))
 }
 
-/// What a field's length says. Of a negative one but that of null some clients' readers make nothing, and never get past it.
+/// Interprets a field length, where -1 means null. Other negative lengths are rejected, because some clients would get
+/// stuck on them.
 fn nullable_length(length: i32) -> Result<Option<u64>, Malformed> {
     match length {
         -1 => Ok(None),

@@ -1,48 +1,48 @@
-//! What compaction leaves of a batch: the records that are kept, at their offsets, under the batch's own header.
+//! Filters the records of a batch for log compaction. The caller decides which records to keep.
 //!
-//! Kafka's rules (`MemoryRecords.filterTo`): base offset, last offset, producer and sequence stay, whatever goes between
-//! them; a batch that is to remind of its tombstones has the time at which they may go in the place of its base timestamp
-//! (KIP-534). Which records are kept is for the caller to say.
+//! As in Kafka's `MemoryRecords.filterTo`, retained records keep their offsets, and the batch keeps its base offset,
+//! last offset, producer and sequence. A batch with tombstones stores its delete horizon in the base timestamp field
+//! (KIP-534).
 
 use super::batch::{self, BatchView, HEADER_SIZE, TimestampType};
 use super::builder::BatchBuilder;
 use super::compression::{Codec, CompressionError, Scratch, decompress_in_turns};
 use super::record::{Malformed, Record, Records};
 
-/// What is left of a batch.
+/// The result of filtering a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Retained {
-    /// All of it, as it is.
+    /// The batch is unchanged.
     Whole,
-    /// This one.
+    /// The batch was rewritten; this is its new encoding.
     Part(Vec<u8>),
-    /// No record.
+    /// No records remain.
     Nothing,
 }
 
-/// Why a batch cannot be gone through.
+/// An error in reading the records of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
-    /// It does not decompress, or to more than there is room for.
+    /// Decompression failed or exceeded the size limit.
     #[error(transparent)]
     Compression(#[from] CompressionError),
-    /// Its records do not parse.
+    /// A record is malformed.
     #[error(transparent)]
     Record(#[from] Malformed),
 }
 
-/// Room for what batches unpack to. However much that is, it is gone through in turns: `work` is told how many bytes have been
-/// worked on since it was told last, and may take its time.
+/// Reusable buffers for scanning and filtering batches. Its methods call `on_progress` with each increment of bytes
+/// processed, so that the caller can yield.
 #[derive(Debug, Default)]
 pub struct Unpacked {
     scratch: Scratch,
     plain: Vec<u8>,
 }
 
-/// So many bytes of records are gone through in one step.
+/// Number of record bytes processed between progress reports.
 const STEP_BYTES: usize = 32 << 10;
 
-/// Bytes of records that were gone through, and not told yet.
+/// Counts record bytes that have been processed but not yet reported.
 #[derive(Default)]
 struct Untold(usize);
 
@@ -56,10 +56,10 @@ impl Untold {
 }
 
 impl Unpacked {
-    /// Shows each record with its offset.
+    /// Calls `visit` with each record and its offset.
     ///
     /// # Errors
-    /// [`Unreadable`]; `cap` is the most that a batch may unpack to, in bytes.
+    /// Returns [`Unreadable`] if the batch is malformed or decompresses to more than `cap` bytes.
     pub async fn each(
         &mut self,
         batch: &BatchView<'_>,
@@ -94,10 +94,11 @@ impl Unpacked {
         Ok(Records::new(section, batch.record_count()))
     }
 
-    /// Keeps those for which `keep` says so. With a `horizon_ms` the batch gets that, if it has none yet.
+    /// Keeps the records for which `keep` returns true. Sets the batch's delete horizon to `horizon_ms`, unless it
+    /// already has one.
     ///
     /// # Errors
-    /// See [`Unpacked::each`].
+    /// See [`BatchFilter::for_each`].
     pub async fn retain(
         &mut self,
         batch: &BatchView<'_>,
@@ -132,14 +133,15 @@ impl Unpacked {
     }
 }
 
-/// What stays of a batch without records: whose it was, and which sequences and offsets it had.
+/// Returns an empty batch that preserves the producer, sequence numbers and offsets of `batch`.
 pub fn without_records(batch: &BatchView<'_>) -> Vec<u8> {
     let bytes = BatchBuilder::like(batch, Codec::None).finish();
-    assert_eq!(bytes.len(), HEADER_SIZE, "it has no records");
+    assert_eq!(bytes.len(), HEADER_SIZE, "an empty batch must consist of only a header");
     completed(batch, bytes)
 }
 
-/// Gives a rebuilt batch what the original says of all of its records together.
+/// Copies the last offset, and where needed the maximum timestamp, from the original `batch` to its rebuilt form, and
+/// updates the length and CRC.
 fn completed(batch: &BatchView<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
     batch::put(&mut bytes, batch::LAST_OFFSET_DELTA, batch.last_offset_delta().to_be_bytes());
     let is_empty = bytes.len() == HEADER_SIZE;
@@ -173,7 +175,7 @@ mod tests {
     type Seen = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>, usize);
 
     fn records(bytes: &[u8]) -> Vec<Seen> {
-        let view = BatchView::parse(bytes).expect("a batch");
+        let view = BatchView::parse(bytes).expect("the batch must parse");
         assert!(view.crc_ok());
         let mut seen = Vec::new();
         let time = |record: &Record<'_>| view.base_timestamp() + record.timestamp_delta;
@@ -181,7 +183,7 @@ mod tests {
         let mut see = |record: &Record<'_>, offset| {
             seen.push((offset, time(record), own(record.key), own(record.value), record.headers().count()));
         };
-        block_on(Unpacked::default().each(&view, 1 << 20, &at_once, &mut see)).expect("readable");
+        block_on(Unpacked::default().each(&view, 1 << 20, &at_once, &mut see)).expect("the records must be readable");
         seen
     }
 
@@ -189,7 +191,7 @@ mod tests {
     fn what_is_kept_stays_as_it_was_at_its_offset() {
         for codec in Codec::ALL {
             let original = batch(codec);
-            let view = BatchView::parse(&original).expect("a batch");
+            let view = BatchView::parse(&original).expect("the batch must parse");
             let mut unpacked = Unpacked::default();
             assert_eq!(block_on(unpacked.retain(&view, 1 << 20, &at_once, None, |_, _| true)), Ok(Retained::Whole));
             assert_eq!(block_on(unpacked.retain(&view, 1 << 20, &at_once, None, |_, _| false)), Ok(Retained::Nothing));
@@ -198,10 +200,10 @@ mod tests {
                 let Ok(Retained::Part(part)) =
                     block_on(unpacked.retain(&view, 1 << 20, &at_once, horizon, |_, offset| offset % 2 == 0))
                 else {
-                    panic!("a part is left");
+                    panic!("expected a rewritten batch");
                 };
                 assert_eq!(records(&part), expected, "{codec:?}");
-                let left = BatchView::parse(&part).expect("a batch");
+                let left = BatchView::parse(&part).expect("the batch must parse");
                 let same = |view: &BatchView<'_>| {
                     (
                         view.base_offset(),
@@ -213,13 +215,13 @@ mod tests {
                 };
                 assert_eq!((same(&left), left.delete_horizon_ms()), (same(&view), horizon));
                 assert_eq!((left.max_timestamp(), left.attributes().codec()), (1_008, Some(codec)));
-                // The horizon stays through the next pass, and is not moved by it.
+                // A later compaction must not change an existing delete horizon.
                 let again =
                     block_on(unpacked.retain(&left, 1 << 20, &at_once, Some(99_000), |_, offset| offset != 100))
-                        .expect("readable");
-                let Retained::Part(again) = again else { panic!("a part is left") };
+                        .expect("the records must be readable");
+                let Retained::Part(again) = again else { panic!("expected a rewritten batch") };
                 assert_eq!(records(&again), expected[1..]);
-                let moved = BatchView::parse(&again).expect("a batch").delete_horizon_ms();
+                let moved = BatchView::parse(&again).expect("the batch must parse").delete_horizon_ms();
                 assert_eq!(moved, Some(horizon.unwrap_or(99_000)));
             }
         }
@@ -228,9 +230,9 @@ mod tests {
     #[test]
     fn a_batch_without_records_still_says_whose_it_was() {
         let original = batch(Codec::Zstd);
-        let view = BatchView::parse(&original).expect("a batch");
+        let view = BatchView::parse(&original).expect("the batch must parse");
         let empty = without_records(&view);
-        let left = BatchView::parse(&empty).expect("a batch");
+        let left = BatchView::parse(&empty).expect("the batch must parse");
         assert!(left.crc_ok() && records(&empty).is_empty());
         assert_eq!((left.base_offset(), left.last_offset(), left.last_sequence()), (100, 109, 29));
         assert_eq!((left.producer_id(), left.producer_epoch(), left.max_timestamp()), (7, 3, 1_009));
@@ -239,7 +241,7 @@ mod tests {
     #[test]
     fn what_unpacks_to_more_than_there_is_room_for_is_left_alone() {
         let original = batch(Codec::Gzip);
-        let view = BatchView::parse(&original).expect("a batch");
+        let view = BatchView::parse(&original).expect("the batch must parse");
         let refused = block_on(Unpacked::default().retain(&view, 100, &at_once, None, |_, _| true));
         assert!(matches!(refused, Err(Unreadable::Compression(_))));
     }

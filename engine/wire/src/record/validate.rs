@@ -1,17 +1,16 @@
-//! What a leader checks in the records of a Produce request before it appends them, and how it
-//! rewrites them if the topic asks for that: one pure function.
+//! Validation of produced records before a leader appends them, including any recompression or timestamp rewrite that
+//! the topic requires.
 //!
-//! The order of the checks, and so which error wins, is Kafka's: `ProduceRequest.validateRecords`,
-//! `UnifiedLog.analyzeAndValidateRecords`, `LogValidator`, then sizes again. Stricter than Kafka
-//! in what no client sends: offset deltas are also checked in uncompressed batches, and the codecs'
-//! formats are exact (see [`super::compression`]).
+//! The checks run in Kafka's order, so the same error takes precedence: `ProduceRequest.validateRecords`,
+//! `UnifiedLog.analyzeAndValidateRecords`, `LogValidator`, then the sizes again. Validation is stricter than Kafka's in
+//! two cases that no client triggers: offset deltas are also checked in uncompressed batches, and compression formats
+//! must be exact (see [`super::compression`]).
 //!
-//! However much a batch unpacks to, it is checked through a window of memory, and in turns: whoever
-//! drives the check learns of the bytes that were worked on, and may let others work between.
+//! Compressed batches are streamed through a fixed-size buffer, and a progress callback lets the caller yield. Sequence
+//! numbers and transaction state are checked elsewhere.
 //!
-//! Invariant: a batch that passes has a right CRC, exactly `record_count` well-formed records with
-//! offset deltas 0, 1, 2, …, and a right maxTimestamp. Sequence numbers, transactions and the log
-//! are judged elsewhere.
+//! Invariant: an accepted batch has a correct CRC and maxTimestamp, and exactly `record_count` well-formed records. For
+//! client batches, the offset deltas are 0, 1, 2, ….
 
 use std::borrow::Cow;
 use std::fmt::{self, Display, Write as _};
@@ -25,27 +24,27 @@ use super::record::{Parsed, SliceSource, Source, next_record, read_record};
 /// First Produce version that may carry zstd (KIP-110).
 const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 
-/// Record errors that a rejection lists at most. Kafka has no bound, so that a rejection of many
-/// tiny records can outgrow the request.
+/// Maximum number of record errors listed in a rejection. Kafka has no limit, so its response to many tiny records can
+/// be larger than the request.
 pub(crate) const MAX_RECORD_ERRORS: usize = 100;
 
-/// Bytes that one batch gives at most where all of it is unpacked at once: what is validated never is.
+/// Default size limit for decompressing a whole batch into memory. Validation streams instead and is not subject to it.
 pub const DEFAULT_MAX_DECOMPRESSED_BYTES: usize = 64 * 1024 * 1024;
 
-/// The topic configs that decide about a produced batch.
+/// The topic configs that govern the validation of a produced batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicRules {
-    /// `compression.type` with its level; `None` stands for "producer", which keeps what comes.
+    /// `compression.type` and its level. `None` means "producer": keep the producer's codec.
     pub compression: Option<(Codec, i32)>,
     /// `message.timestamp.type`.
     pub timestamp_type: TimestampType,
     /// `message.timestamp.before.max.ms`: how far a CreateTime may lie in the past.
     pub timestamp_before_max_ms: i64,
-    /// `message.timestamp.after.max.ms`: how far it may lie in the future.
+    /// `message.timestamp.after.max.ms`: how far a CreateTime may lie in the future.
     pub timestamp_after_max_ms: i64,
-    /// `max.message.bytes`: greatest batch, header included, as stored.
+    /// `max.message.bytes`: the maximum stored size of a batch, including its header.
     pub max_message_bytes: usize,
-    /// `segment.bytes`: no batch is greater than a segment.
+    /// `segment.bytes`: a batch must fit in one segment.
     pub segment_bytes: usize,
     /// Whether `cleanup.policy` includes compact, so that every record needs a key.
     pub compacted: bool,
@@ -66,10 +65,10 @@ impl Default for TopicRules {
     }
 }
 
-/// Who wants to append (Kafka's `AppendOrigin`).
+/// The source of an append (Kafka's `AppendOrigin`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A Produce request of this version.
+    /// A client's Produce request.
     Client {
         /// The request's version.
         produce_version: i16,
@@ -78,10 +77,10 @@ pub enum Origin {
     Coordinator,
 }
 
-/// The circumstances of an append.
+/// The context in which a batch is validated for appending.
 #[derive(Clone, Copy)]
 pub struct Append<'a> {
-    /// Who appends.
+    /// Whether a client or a coordinator wrote the batch.
     pub origin: Origin,
     /// The broker's clock, in ms since 1970.
     pub now_ms: i64,
@@ -95,39 +94,40 @@ impl fmt::Debug for Append<'_> {
     }
 }
 
-/// A batch that may be appended. Base offset and leader epoch are still the producer's.
+/// A batch that has passed validation. Its base offset and leader epoch are not yet assigned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Validated<'a> {
-    /// The bytes to store: those that came, or others if the topic compresses or stamps.
+    /// The bytes to store: borrowed from the input, or owned if the batch was recompressed or its timestamp was
+    /// rewritten.
     pub batch: Cow<'a, [u8]>,
-    /// Records in it; at least 1 from a client.
+    /// Number of records in the batch. At least 1 for a client batch.
     pub record_count: i32,
     /// Last offset minus base offset.
     pub last_offset_delta: i32,
     /// Greatest timestamp (ms since 1970), or [`NO_TIMESTAMP`].
     pub max_timestamp: i64,
-    /// Offset delta of the first record that has it.
+    /// Offset delta of the first record with the maximum timestamp.
     pub max_timestamp_delta: i32,
-    /// The time stamped on the batch, if the topic uses LogAppendTime; for the answer.
+    /// The append time to return in the Produce response, if the topic uses LogAppendTime.
     pub log_append_time_ms: Option<i64>,
-    /// The idempotent producer, if it is one.
+    /// The producer id, epoch and sequence range, or `None` for a non-idempotent producer.
     pub producer: Option<ProducerBatch>,
-    /// The transactional bit.
+    /// Whether the batch is part of a transaction.
     pub is_transactional: bool,
-    /// The control bit.
+    /// Whether this is a control batch.
     pub is_control: bool,
 }
 
-/// A verdict that outlives the bytes that it is about.
+/// A validation result that does not borrow the input bytes.
 #[derive(Debug, Clone)]
 pub struct Verdict {
     facts: Validated<'static>,
-    /// Bytes of the batch, of those that came.
+    /// Size of the validated batch in bytes.
     size: usize,
 }
 
 impl Validated<'_> {
-    /// Lets go of the bytes that came.
+    /// Releases the borrow of the input bytes. Use `attach` to restore it.
     pub fn detach(self) -> Verdict {
         let size = self.batch.len();
         let facts = self.with_batch(|batch| match batch {
@@ -153,7 +153,7 @@ impl Validated<'_> {
 }
 
 impl Verdict {
-    /// The verdict with the bytes that came.
+    /// Rebuilds the validation result. `records` must be the bytes that were validated.
     pub fn attach(self, records: &[u8]) -> Validated<'_> {
         self.facts.with_batch(|batch| match batch {
             Cow::Borrowed(_) => Cow::Borrowed(&records[..self.size]),
@@ -162,38 +162,38 @@ impl Verdict {
     }
 }
 
-/// The part of an idempotent producer's numbering that a batch takes.
+/// The producer and sequence range of an idempotent batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerBatch {
-    /// producerId, at least 0.
+    /// The producer id. Never negative.
     pub id: i64,
-    /// producerEpoch.
+    /// The producer epoch.
     pub epoch: i16,
     /// Sequence number of the first record; -1 in a marker.
     pub base_sequence: i32,
-    /// That of the last record: 0 follows 2³¹−1.
+    /// Sequence number of the last record. Sequences wrap from 2³¹−1 to 0.
     pub last_sequence: i32,
 }
 
-/// The error of a rejection.
+/// The Kafka error with which a batch is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectReason {
     /// CORRUPT_MESSAGE; clients retry it.
     CorruptMessage,
     /// MESSAGE_TOO_LARGE; clients split the batch and retry.
     MessageTooLarge,
-    /// RECORD_LIST_TOO_LARGE.
+    /// RECORD_LIST_TOO_LARGE: the batch exceeds `segment.bytes`.
     RecordListTooLarge,
-    /// INVALID_TIMESTAMP.
+    /// INVALID_TIMESTAMP: a timestamp is out of range or has the wrong type.
     InvalidTimestamp,
-    /// UNSUPPORTED_COMPRESSION_TYPE.
+    /// UNSUPPORTED_COMPRESSION_TYPE: the codec is unknown, or too new for the request version.
     UnsupportedCompressionType,
-    /// INVALID_RECORD.
+    /// INVALID_RECORD: the batch or one of its records is invalid.
     InvalidRecord,
 }
 
 impl RejectReason {
-    /// Kafka's error number.
+    /// Returns the Kafka error code.
     pub fn code(self) -> i16 {
         match self {
             Self::CorruptMessage => 2,
@@ -209,35 +209,35 @@ impl RejectReason {
 /// One bad record of a rejected batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordError {
-    /// Its place in the batch.
+    /// Index of the record within the batch.
     pub batch_index: i32,
-    /// What the client is told.
+    /// The error message for the client.
     pub message: String,
 }
 
-/// A refusal; nothing of the batch may be appended.
+/// A validation failure. No part of the batch may be appended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejected {
-    /// The error.
+    /// The Kafka error to return to the client.
     pub reason: RejectReason,
-    /// What is wrong, for the broker's own log; the wire has no place for it.
+    /// A description for the broker's log. It is not sent to the client.
     pub detail: &'static str,
-    /// The answer's errorMessage (Produce v8 and later): Kafka sets it only beside record errors.
+    /// The response's errorMessage (Produce v8 and later). Kafka sets it only when there are record errors.
     pub message: Option<String>,
-    /// The answer's recordErrors: the first [`MAX_RECORD_ERRORS`] of them.
+    /// The response's recordErrors, limited to the first [`MAX_RECORD_ERRORS`].
     pub record_errors: Vec<RecordError>,
-    /// Whether Kafka's answer tells the log start offset (or -1), which depends on the layer that
-    /// refuses.
+    /// Whether the response includes the log start offset rather than -1. In Kafka this depends on which layer rejects
+    /// the batch.
     pub tells_log_start: bool,
 }
 
 impl Rejected {
-    /// A refusal before the log is asked.
+    /// Creates a rejection whose response omits the log start offset.
     fn early(reason: RejectReason, detail: &'static str) -> Self {
         Self { reason, detail, message: None, record_errors: Vec::new(), tells_log_start: false }
     }
 
-    /// A refusal by the log.
+    /// Creates a rejection whose response includes the log start offset, as when Kafka's log layer rejects a batch.
     fn late(reason: RejectReason, detail: &'static str) -> Self {
         Self { tells_log_start: true, ..Self::early(reason, detail) }
     }
@@ -268,10 +268,9 @@ impl From<CompressionError> for Rejected {
             CompressionError::UnknownCodec => {
                 Self::late(RejectReason::UnsupportedCompressionType, "unknown compression type")
             }
-            // Kafka answers UNKNOWN_SERVER_ERROR, which tells the client as little as it tells
-            // the operator. Both are final for the client.
-            CompressionError::Corrupt(_) => Self::invalid("the records do not decompress"),
-            // Splitting may help.
+            // Kafka returns UNKNOWN_SERVER_ERROR here, which is less informative. Clients retry neither error.
+            CompressionError::Corrupt(_) => Self::invalid("the records cannot be decompressed"),
+            // The client may succeed by splitting the batch.
             CompressionError::TooLarge(_) => {
                 Self::early(RejectReason::MessageTooLarge, "the records are too large when decompressed")
             }
@@ -279,14 +278,13 @@ impl From<CompressionError> for Rejected {
     }
 }
 
-/// Checks `records`, the records of one partition in a Produce request, for an append.
+/// Validates the `records` of one partition in a Produce request.
 ///
-/// An uncompressed batch is passed over twice, for its CRC and for its records, and nothing is
-/// allocated unless it must be rewritten. A compressed batch is decompressed through a window of
-/// `scratch`, and compressed anew from there if the topic asks for that.
+/// An uncompressed batch is scanned twice, for its CRC and its records, without allocating unless it must be rewritten.
+/// A compressed batch is streamed through `scratch`, and recompressed if the topic requires another codec.
 ///
 /// # Errors
-/// The first failing check, see [`Rejected`].
+/// Returns [`Rejected`] for the first check that fails.
 pub fn validate<'a>(
     records: &'a [u8],
     rules: &TopicRules,
@@ -297,15 +295,14 @@ pub fn validate<'a>(
     let in_turns = pin!(validate_in_turns(records, rules, append, scratch, &nobody_waits));
     match in_turns.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
-        Poll::Pending => unreachable!("only the pause between turns waits, and here is none"),
+        Poll::Pending => unreachable!("validation cannot suspend when the progress callback never yields"),
     }
 }
 
-/// As [`validate`]; `work` is told how many bytes have been worked on since it was told last, and
-/// may take its time.
+/// Like [`validate`], but calls `on_progress` with each increment of bytes processed, so that the caller can yield.
 ///
 /// # Errors
-/// As there.
+/// Returns the first check that fails.
 pub async fn validate_in_turns<'a>(
     records: &'a [u8],
     rules: &TopicRules,
@@ -328,7 +325,7 @@ pub async fn validate_in_turns<'a>(
             let encoder = Encoder::new(target, level, header, rules.max_message_bytes, size);
             let mut stream = scratch.stream(source, section, usize::MAX, Some(encoder))?;
             walk.stream(&mut stream, work).await?;
-            Some(stream.into_copy().expect("it was given one").finish())
+            Some(stream.into_copy().expect("the stream was created with an encoder").finish())
         }
         _ if source == Codec::None => {
             work(section.len()).await;
@@ -345,7 +342,7 @@ pub async fn validate_in_turns<'a>(
     let bytes = match bytes {
         None => Cow::Borrowed(batch.bytes()),
         Some(compressed) => {
-            let (target, _) = rules.compression.expect("it was compressed as the topic says");
+            let (target, _) = rules.compression.expect("a batch is recompressed only if the topic has a codec");
             Cow::Owned(sealed(&batch, target, compressed.ok_or_else(too_large)?))
         }
     };
@@ -354,8 +351,8 @@ pub async fn validate_in_turns<'a>(
     Ok(validated)
 }
 
-/// The batch with the same records, compressed anew. A records section is the same bytes under every
-/// codec, so no record is built anew.
+/// Updates the codec, length and CRC of a recompressed batch. The records are not re-encoded, because their format is
+/// the same under every codec.
 fn sealed(batch: &BatchView<'_>, target: Codec, mut bytes: Vec<u8>) -> Vec<u8> {
     let attributes = batch.attributes().with_codec(target);
     batch::put(&mut bytes, batch::ATTRIBUTES, attributes.0.to_be_bytes());
@@ -363,15 +360,15 @@ fn sealed(batch: &BatchView<'_>, target: Codec, mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// The one batch that the bytes are. A torn one that follows it is dropped, as Kafka does.
+/// Parses `records` as exactly one batch. Like Kafka, ignores a trailing partial batch.
 fn sole_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, Rejected> {
     let corrupt = |detail| Rejected::early(RejectReason::CorruptMessage, detail);
     let invalid = |detail| Rejected::early(RejectReason::InvalidRecord, detail);
     let batch = BatchView::parse(records).map_err(|error| match error {
         BatchError::Truncated { .. } => invalid("no complete record batch"),
-        BatchError::UnsupportedMagic(0 | 1) => invalid("magic is less than 2"),
-        BatchError::UnsupportedMagic(_) => corrupt("unknown magic"),
-        BatchError::InvalidLength(_) => corrupt("batch length less than a header"),
+        BatchError::UnsupportedMagic(0 | 1) => invalid("record format versions (magic) 0 and 1 are not supported"),
+        BatchError::UnsupportedMagic(_) => corrupt("unknown record format version (magic)"),
+        BatchError::InvalidLength(_) => corrupt("the batch length is too small for a batch header"),
     })?;
     if let Origin::Client { produce_version } = origin
         && produce_version < FIRST_VERSION_WITH_ZSTD
@@ -379,32 +376,32 @@ fn sole_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, Rejected>
     {
         return Err(Rejected::early(
             RejectReason::UnsupportedCompressionType,
-            "zstd in a Produce request before version 7",
+            "zstd requires Produce version 7 or later",
         ));
     }
     match what_follows(&records[batch.total_size()..]) {
         Follower::Nothing => Ok(batch),
-        Follower::Batch => Err(invalid("more than one record batch")),
-        Follower::Garbage => Err(corrupt("something that is no batch follows the batch")),
+        Follower::Batch => Err(invalid("more than one record batch for a partition")),
+        Follower::Garbage => Err(corrupt("invalid data after the record batch")),
     }
 }
 
-/// What comes after the first batch of a partition, as Kafka's `ByteBufferLogInputStream` sees it.
+/// The data after a partition's first batch, classified as by Kafka's `ByteBufferLogInputStream`.
 enum Follower {
-    /// Too little for a batch: it is dropped.
+    /// No data, or an incomplete batch, which is ignored.
     Nothing,
     Batch,
     Garbage,
 }
 
 fn what_follows(rest: &[u8]) -> Follower {
-    /// The shortest record of Kafka's first format.
+    /// Minimum size of a record in Kafka's v0 message format.
     const SHORTEST: i32 = 14;
-    /// Base offset and length.
+    /// Size of the base offset and length fields.
     const PREFIX: usize = 12;
     const MAGIC_AT: usize = 16;
     let Some(size) = rest.get(8..PREFIX) else { return Follower::Nothing };
-    let size = i32::from_be_bytes(size.try_into().expect("four bytes"));
+    let size = i32::from_be_bytes(size.try_into().expect("the length field is four bytes long"));
     if size < SHORTEST {
         return Follower::Garbage;
     }
@@ -432,23 +429,22 @@ fn check_envelope(batch: &BatchView<'_>, rules: &TopicRules, origin: Origin) -> 
 fn check_client_header(batch: &BatchView<'_>) -> Result<(), Rejected> {
     let count = batch.record_count();
     if count <= 0 {
-        return Err(Rejected::invalid("no records, or a negative count"));
+        return Err(Rejected::invalid("the record count is zero or negative"));
     }
     // In i64, where the sum cannot wrap.
     if i64::from(batch.last_offset_delta()) + 1 != i64::from(count) {
-        return Err(Rejected::invalid("the offset range is not the count"));
+        return Err(Rejected::invalid("the batch's offset range does not match its record count"));
     }
     if batch.attributes().is_control() {
-        return Err(Rejected::invalid("a control batch from a client"));
+        return Err(Rejected::invalid("clients may not write control batches"));
     }
     if batch.producer_id() > NO_PRODUCER_ID && batch.base_sequence() < 0 {
-        return Err(Rejected::invalid("a producer id without a sequence number"));
+        return Err(Rejected::invalid("the batch has a producer id but no sequence number"));
     }
     Ok(())
 }
 
-/// Sets timestamp type and maxTimestamp where they are not as they should be, and gathers what
-/// the log wants to know.
+/// Corrects the batch's timestamp type and maxTimestamp if necessary, and builds the validation result.
 fn stamp<'a>(
     source: &BatchView<'a>,
     mut bytes: Cow<'a, [u8]>,
@@ -458,7 +454,7 @@ fn stamp<'a>(
 ) -> Validated<'a> {
     let log_append_time_ms = (rules.timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
     let newest = match log_append_time_ms {
-        // All records have it, so the first is the first.
+        // All records share the append time, so the first record has the maximum.
         Some(timestamp) => Newest { timestamp, offset_delta: 0 },
         None => newest,
     };
@@ -506,13 +502,13 @@ struct Newest {
     offset_delta: i32,
 }
 
-/// The checks of each record, and what they find out.
+/// Validates the records of a batch one by one, tracking errors and the maximum timestamp.
 struct Walk<'r> {
     rules: &'r TopicRules,
     append: &'r Append<'r>,
     count: i32,
     base_timestamp: i64,
-    /// The time that the client has stamped on all records, as only a broker should.
+    /// The batch's maxTimestamp if the client marked the batch as LogAppendTime, which only a broker should do.
     stamp: Option<i64>,
     consecutive: bool,
     newest: Newest,
@@ -534,17 +530,17 @@ impl<'r> Walk<'r> {
         }
     }
 
-    /// Checks a section in memory.
+    /// Validates an uncompressed records section.
     fn slice(&mut self, section: &[u8]) -> Result<(), Rejected> {
         let mut source = SliceSource::new(section);
         self.records(&mut source)?;
         if !source.is_empty() {
-            return Err(Rejected::invalid("bytes follow the last record"));
+            return Err(Rejected::invalid("unexpected bytes after the last record"));
         }
         Ok(())
     }
 
-    /// Checks a section as it comes out of a stream.
+    /// Validates a records section while it is being decompressed.
     async fn stream(&mut self, stream: &mut Stream<'_>, work: &impl AsyncFn(usize)) -> Result<(), Rejected> {
         let mut told = 0;
         for index in 0..self.count {
@@ -554,7 +550,7 @@ impl<'r> Walk<'r> {
         work((stream.position() - told) as usize).await;
         match stream.at_end()? {
             true => Ok(()),
-            false => Err(Rejected::invalid("bytes follow the last record")),
+            false => Err(Rejected::invalid("unexpected bytes after the last record")),
         }
     }
 
@@ -580,7 +576,8 @@ impl<'r> Walk<'r> {
         }
     }
 
-    /// By Kafka's rule only what has no time of its own to be judged by is judged by who has stamped it.
+    /// Applies Kafka's timestamp rule. On a CreateTime topic, a record's timestamp must be in the allowed range. If it
+    /// has none, or the topic uses LogAppendTime, the client must not have set LogAppendTime.
     #[inline]
     fn is_timely(&self, timestamp: i64) -> bool {
         if !self.has_own_time(timestamp) {
@@ -622,11 +619,11 @@ impl<'r> Walk<'r> {
         });
     }
 
-    /// The verdict on all records.
+    /// Returns the maximum timestamp, or a rejection if any record was invalid.
     fn finish(self) -> Result<Newest, Rejected> {
         // A coordinator's batches may have any increasing deltas.
         if !self.consecutive && self.append.origin != Origin::Coordinator {
-            return Err(Rejected::invalid("the offset deltas are not 0, 1, 2, …"));
+            return Err(Rejected::invalid("the offset deltas are not consecutive from 0"));
         }
         match self.errors.rejection() {
             Some(rejected) => Err(rejected),
@@ -664,11 +661,11 @@ impl RecordErrors {
         Some(Rejected {
             message: Some(message),
             record_errors: self.listed,
-            ..Rejected::late(reason, "some records were refused")
+            ..Rejected::late(reason, "the batch contains invalid records")
         })
     }
 
-    /// As Java prints a list of at most three `RecordError`s.
+    /// Formats the error message as Kafka does, listing at most three `RecordError`s.
     fn summary(&self) -> String {
         let mut text = format!(
             "One or more records have been rejected due to {} record errors in total, and only \

@@ -1,7 +1,8 @@
-//! The keys that sign tokens (a JWKS, RFC 7517): where they come from, and what each of them verifies.
+//! Fetches and caches the public keys that verify OAuth tokens (a JWKS, RFC 7517).
 //!
-//! The invariant: only public keys are ever kept, so that no token is verified by HMAC or by nothing. A fetch that fails leaves the keys
-//! as they were. Cores never wait for one: a token of a key that is not known is refused, and has the keys fetched soon.
+//! Invariants: only asymmetric keys are kept, so a token is never accepted with an HMAC or `none` algorithm. A failed
+//! fetch keeps the previous keys. Cores never wait for a fetch: a token with an unknown key is rejected and triggers an
+//! early refresh.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -18,19 +19,20 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use crate::security::scope::{Configs, Scope, jaas_options};
 use crate::security::stores::{LARGEST_FILE, Stores, read_file};
 
-/// The most keys that are kept.
+/// Maximum number of keys kept from a JWKS.
 const MOST_KEYS: usize = 256;
-/// So many are tried for a token that does not say which has signed it: a stranger makes the core do that.
+/// Maximum number of keys tried for a token without a key id. Limits the CPU time that an unauthenticated client can
+/// consume.
 const MOST_TRIED: usize = 8;
-/// How long a fetch may take.
+/// Timeout for fetching the JWKS over HTTP.
 const FETCH_PATIENCE: Duration = Duration::from_secs(10);
 
-/// See the module. All cores share it.
+/// A listener's cached token signing keys and their source. Shared by all cores.
 pub struct Jwks {
     source: Source,
-    /// Between two fetches.
+    /// Interval between regular refreshes.
     pub refresh: Duration,
-    /// The first and the longest pause after one has failed.
+    /// The initial and maximum retry delay after a failed fetch.
     pub backoff: (Duration, Duration),
     keys: Mutex<Arc<[Key]>>,
     is_wanted: AtomicBool,
@@ -38,7 +40,7 @@ pub struct Jwks {
 
 enum Source {
     File(PathBuf),
-    /// With the configs of a trust store, if those who may sign for it are not the system's authorities.
+    /// An HTTP(S) URL, with the truststore configs for its server. Without a truststore, the system's CAs are used.
     Url(Uri, Configs),
 }
 
@@ -49,7 +51,7 @@ struct Key {
 }
 
 impl Jwks {
-    /// `None` if nobody has said where the keys are. A file is read at once.
+    /// Creates the key cache, or returns `None` if no JWKS URL is configured. A `file:` source is read immediately.
     pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Jwks>, String> {
         let Some(url) = scope.text("sasl.oauthbearer.jwks.endpoint.url") else { return Ok(None) };
         let source = match url.strip_prefix("file:") {
@@ -58,14 +60,15 @@ impl Jwks {
                 let url = url.parse().ok().filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")));
                 if url.as_ref().and_then(Uri::authority).is_some_and(|it| it.as_str().contains('@')) {
                     return Err(
-                        "sasl.oauthbearer.jwks.endpoint.url is shown to admins; take the user and password out"
+                        "sasl.oauthbearer.jwks.endpoint.url is visible to admin clients; remove the user and \
+                         password from the URL"
                             .to_owned(),
                     );
                 }
-                // Kafka has them there too.
+                // As in Kafka, the truststore settings are options of the JAAS config.
                 let trusted = scope.text("sasl.jaas.config").and_then(jaas_options).unwrap_or_default();
                 authorities(&trusted)?;
-                Source::Url(url.ok_or("sasl.oauthbearer.jwks.endpoint.url is no URL of https, http or file")?, trusted)
+                Source::Url(url.ok_or("sasl.oauthbearer.jwks.endpoint.url must be an https, http or file URL")?, trusted)
             }
         };
         let time = |name| scope.duration(&format!("sasl.oauthbearer.jwks.endpoint.{name}.ms"));
@@ -82,25 +85,25 @@ impl Jwks {
         Ok(Some(jwks))
     }
 
-    /// Whether a fetch costs nobody else anything.
+    /// Returns true if the keys come from a local file, so frequent refreshes put no load on a server.
     pub fn is_file(&self) -> bool {
         matches!(self.source, Source::File(_))
     }
 
-    /// Whether somebody on the way could give it keys of their own.
+    /// Returns true if the keys come from a remote host over plain HTTP, where an attacker could replace them.
     pub fn is_exposed(&self) -> bool {
         matches!(&self.source, Source::Url(url, _) if url.scheme_str() == Some("http") && !is_local(url))
     }
 
-    /// Whether a token has named a key that it does not have, since this was last asked.
+    /// Returns true if a token has referred to an unknown key since the last call.
     pub fn take_wish(&self) -> bool {
         self.is_wanted.swap(false, Ordering::Relaxed)
     }
 
-    /// Fetches the keys, which blocks.
+    /// Fetches and installs the keys. Blocks the calling thread.
     ///
     /// # Errors
-    /// Why they stay as they are.
+    /// If the source cannot be read or is not a JWKS. The previous keys stay in use.
     pub fn fetch(&self) -> Result<(), String> {
         match &self.source {
             Source::File(path) => self.take(&read_file(path)?),
@@ -108,15 +111,15 @@ impl Jwks {
         }
     }
 
-    /// Has the keys of this JSON from now on; it passes over those that are not for signatures, or of a kind that is not known.
+    /// Replaces the keys with those in `json`, skipping keys that are not for signatures or have an unsupported type.
     ///
     /// # Errors
-    /// If it is no JWKS.
+    /// If `json` is not a JWKS.
     pub fn take(&self, json: &[u8]) -> Result<(), String> {
         let set: Value = serde_json::from_slice(json).unwrap_or_default();
-        let keys = set["keys"].as_array().ok_or("what sasl.oauthbearer.jwks.endpoint.url names is no JWKS")?;
+        let keys = set["keys"].as_array().ok_or("the document at sasl.oauthbearer.jwks.endpoint.url is not a JWKS")?;
         let keys = keys.iter().filter_map(Key::of).take(MOST_KEYS).collect();
-        *self.keys.lock().expect("no holder of the lock panics") = keys;
+        *self.keys.lock().expect("the JWKS lock is not poisoned") = keys;
         Ok(())
     }
 
@@ -127,9 +130,9 @@ impl Jwks {
         signed: &str,
         signature: &str,
     ) -> Result<(), &'static str> {
-        let keys = self.keys.lock().expect("no holder of the lock panics").clone();
+        let keys = self.keys.lock().expect("the JWKS lock is not poisoned").clone();
         let named = || keys.iter().filter(|key| id.is_none() || key.id.as_deref() == id);
-        let algorithm: Algorithm = algorithm.parse().map_err(|_| "the token's algorithm is not taken")?;
+        let algorithm: Algorithm = algorithm.parse().map_err(|_| "the token's algorithm is not supported")?;
         let verifies = |key: &Key| {
             jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key.public, algorithm).unwrap_or(false)
         };
@@ -137,10 +140,10 @@ impl Jwks {
             return Ok(());
         }
         if id.is_some() && named().next().is_some() {
-            return Err("the token's signature is wrong");
+            return Err("the token's signature is invalid");
         }
         self.is_wanted.store(true, Ordering::Relaxed);
-        Err("the token's key is not known")
+        Err("the token's signing key is unknown")
     }
 }
 
@@ -174,10 +177,10 @@ fn is_local(url: &Uri) -> bool {
 
 fn authorities(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {
     let authorities = Stores::read(&Scope::of_all(trusted)).and_then(|stores| stores.authorities_of_servers());
-    authorities.map_err(|why| format!("the trust store in its sasl.jaas.config: {why}"))
+    authorities.map_err(|why| format!("cannot load the truststore configured in sasl.jaas.config: {why}"))
 }
 
-/// No redirect is followed: it could lead away from TLS.
+/// Downloads `url`. Redirects are not followed, because they could lead to a URL without TLS.
 fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
     let roots: Vec<_> = authorities(trusted)?.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
@@ -195,5 +198,5 @@ fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
         .get(url)
         .call()
         .and_then(|mut answer| answer.body_mut().with_config().limit(LARGEST_FILE).read_to_vec());
-    body.map_err(|error| format!("{} does not give them: {error}", url.host().unwrap_or_default()))
+    body.map_err(|error| format!("cannot fetch the JWKS from {}: {error}", url.host().unwrap_or_default()))
 }

@@ -1,7 +1,7 @@
-//! OAUTHBEARER (RFC 7628) with signed JSON Web Tokens (RFC 7519), checked as RFC 8725 asks.
+//! SASL/OAUTHBEARER (RFC 7628) with signed JSON Web Tokens (RFC 7519), validated according to RFC 8725.
 //!
-//! The invariant: no claim is looked at before a published key has verified the token, by an algorithm that this key is for. A token
-//! has no say in where keys come from.
+//! Invariant: no claim is read until a key from the JWKS has verified the signature, with an algorithm that the key
+//! permits. A token cannot influence where keys come from.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::{Map, Value};
@@ -10,16 +10,16 @@ use super::jwks::Jwks;
 use super::{Failure, Identity, Mechanism, Step, gs2};
 use crate::security::scope::Scope;
 
-/// All that a client is told of a token that is refused.
+/// The error sent to the client for any rejected token. It does not reveal the reason.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
-/// The longest token, in bytes: those with hundreds of groups have a quarter of it.
+/// Maximum token size in bytes. A token with hundreds of groups needs about a quarter of this.
 const TOKEN_BYTES: usize = 64 << 10;
-/// The longest name of a user, in bytes: its connection keeps it.
+/// Maximum length of a user name in bytes. The name is kept for the lifetime of the connection.
 const USER_BYTES: usize = 1 << 10;
 
-/// What checks the tokens of a listener.
+/// Validates the OAuth tokens of one listener.
 pub struct Validator {
-    /// The keys that sign them.
+    /// The public keys that verify token signatures.
     pub jwks: Jwks,
     issuer: Option<String>,
     audiences: Vec<String>,
@@ -29,17 +29,18 @@ pub struct Validator {
 }
 
 impl Validator {
-    /// `None` if nobody has said where the keys are.
+    /// Creates the validator, or warns and returns `None` if no JWKS URL is configured.
     pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Validator>, String> {
         let Some(jwks) = Jwks::new(scope)? else {
-            tracing::warn!("OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token is refused");
+            tracing::warn!("OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token will be rejected");
             return Ok(None);
         };
         let text = |name| scope.text(name).map(str::to_owned);
         let audiences: Vec<String> =
             scope.list("sasl.oauthbearer.expected.audience").into_iter().map(str::to_owned).collect();
         if audiences.is_empty() {
-            tracing::warn!("sasl.oauthbearer.expected.audience is not set: tokens for any other service are taken too");
+            tracing::warn!("sasl.oauthbearer.expected.audience is not set: tokens issued for other services will also be \
+                 accepted");
         }
         Ok(Some(Validator {
             jwks,
@@ -52,12 +53,12 @@ impl Validator {
     }
 
     fn validate(&self, token: &str, now_ms: i64) -> Result<Identity, &'static str> {
-        let malformed = "the token is no signed JWT";
+        let malformed = "the token is not a signed JWT";
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES).ok_or(malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(malformed)?;
         let header = object(header).ok_or(malformed)?;
         if header.contains_key("crit") {
-            return Err("the token has a critical extension");
+            return Err("the token has an unsupported critical header (crit)");
         }
         let algorithm = header.get("alg").and_then(Value::as_str).ok_or(malformed)?;
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(malformed)).transpose()?;
@@ -68,13 +69,13 @@ impl Validator {
     fn believe(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Identity, &'static str> {
         let time_ms = |name| claims.get(name).map(|seconds| seconds.as_f64().map(|seconds| (seconds * 1000.0) as i64));
         let (expiry_ms, issue_ms) =
-            time_ms("exp").flatten().zip(time_ms("iat").flatten()).ok_or("the token lacks exp or iat")?;
+            time_ms("exp").flatten().zip(time_ms("iat").flatten()).ok_or("the token is missing the exp or iat claim")?;
         let last_ms = expiry_ms.saturating_add(self.skew_ms);
         let is_audience = |audience: &Value| self.audiences.iter().any(|own| audience == own);
         let is_for_this = |audience: &Value| {
             audience.as_array().map_or_else(|| is_audience(audience), |all| all.iter().any(is_audience))
         };
-        // Kafka trims it: whoever could call himself "admin " would be admin.
+        // Reject surrounding whitespace. Kafka trims it, which lets a user named "admin " become admin.
         let user = claims.get(&self.user_claim).and_then(Value::as_str).filter(|user| user.trim() == *user);
         match user.filter(|user| (1..=USER_BYTES).contains(&user.len())) {
             _ if last_ms <= now_ms || expiry_ms <= issue_ms => Err("the token has expired"),
@@ -82,7 +83,7 @@ impl Validator {
                 Err("the token is not valid yet")
             }
             _ if self.issuer.as_ref().is_some_and(|own| claims.get("iss").is_none_or(|issuer| issuer != own)) => {
-                Err("the token is of another issuer")
+                Err("the token is from another issuer")
             }
             _ if !self.audiences.is_empty() && !claims.get("aud").is_some_and(is_for_this) => {
                 Err("the token is for another audience")
@@ -90,8 +91,9 @@ impl Validator {
             _ if claims.get(&self.scope_claim).is_some_and(|scope| !scope.is_string() && !scope.is_array()) => {
                 Err("the token's scope is malformed")
             }
-            None => Err("the token names nobody"),
-            // One that only the skew lets in has a session for what is left of that.
+            None => Err("the token has no valid subject claim"),
+            // If the token is valid only thanks to the allowed clock skew, the session lasts for the rest of that
+            // allowance.
             Some(user) => Ok(Identity {
                 expiry_ms: Some(if expiry_ms > now_ms { expiry_ms } else { last_ms }),
                 ..Identity::of(user)
@@ -100,12 +102,12 @@ impl Validator {
     }
 }
 
-/// Judges a client's initial response.
+/// Authenticates a client from its OAUTHBEARER initial response.
 pub(super) fn judge(message: &[u8], validator: Option<&Validator>, now_ms: i64) -> Result<Step, Failure> {
     let (as_whom, token) =
-        parse(message).ok_or_else(|| Failure::invalid(Mechanism::OAuthBearer, "its message is malformed"))?;
+        parse(message).ok_or_else(|| Failure::invalid(Mechanism::OAuthBearer, "the OAUTHBEARER message is malformed"))?;
     let identity = match validator
-        .ok_or("the listener has no keys for tokens")
+        .ok_or("the listener has no JWKS URL configured")
         .and_then(|validator| validator.validate(token, now_ms))
     {
         Ok(identity) => identity,
@@ -116,10 +118,10 @@ pub(super) fn judge(message: &[u8], validator: Option<&Validator>, now_ms: i64) 
         "Authentication failed: Client requested an authorization id ({other:.USER_BYTES$}) that is different from the token's principal name ({})",
         identity.user
     );
-    Err(Failure { user: Some(identity.user), ..Failure::new(message, "it asks to act as another") })
+    Err(Failure { user: Some(identity.user), ..Failure::new(message, "the authorization id differs from the token's subject") })
 }
 
-/// The authorization id and the token. Extensions are passed over.
+/// Extracts the authorization id and the bearer token from an initial response, ignoring extensions.
 fn parse(message: &[u8]) -> Option<(Option<String>, &str)> {
     let (as_whom, pairs) = gs2(str::from_utf8(message).ok()?)?;
     let mut auth = None;

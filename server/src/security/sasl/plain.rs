@@ -1,4 +1,4 @@
-//! PLAIN (RFC 4616), with the users of a listener's `sasl.jaas.config`.
+//! SASL/PLAIN (RFC 4616), with users defined in the listener's `sasl.jaas.config`.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,15 @@ use engine::metadata::scram::ScramMechanism::Sha256;
 use super::{Failure, Identity, are_same};
 use crate::security::scope::{Scope, jaas_options};
 
-/// The hashes of their passwords: these are compared in the same time whatever their lengths are.
+/// Maps user names to SHA-256 password hashes. Comparing hashes takes the same time for passwords of any length.
 #[derive(Default)]
 pub struct Users(BTreeMap<String, Vec<u8>>);
 
 impl Users {
     pub(super) fn new(scope: &Scope<'_>) -> Result<Users, String> {
         let options = scope.text("sasl.jaas.config").and_then(jaas_options).ok_or(
-            "PLAIN needs its users: set listener.name.NAME.plain.sasl.jaas.config to PlainLoginModule required user_NAME=\"PASSWORD\" ...;",
+            "PLAIN has no users configured: set listener.name.NAME.plain.sasl.jaas.config to \
+             PlainLoginModule required user_NAME=\"PASSWORD\" ...;",
         )?;
         let user = |(name, password): (&String, &String)| {
             Some((name.strip_prefix("user_")?.to_owned(), Sha256.hash(password.as_bytes())))
@@ -23,7 +24,7 @@ impl Users {
     }
 
     pub(super) fn judge(&self, token: &[u8]) -> Result<Identity, Failure> {
-        let malformed = |message: &str| Err(Failure::new(message, "its message is malformed"));
+        let malformed = |message: &str| Err(Failure::new(message, "the PLAIN message is malformed"));
         let (as_whom, user, password) = match token.splitn(4, |byte| *byte == 0).collect::<Vec<_>>()[..] {
             [_, [], _] => return malformed("Authentication failed: username not specified"),
             [_, _, []] => return malformed("Authentication failed: password not specified"),

@@ -1,7 +1,8 @@
-//! SCRAM (RFC 5802, 7677) as Kafka has it: no channel binding, passwords as they are, and delegation tokens by `tokenauth=true`.
+//! SASL/SCRAM (RFC 5802, RFC 7677) in Kafka's variant: no channel binding, no password normalization, and delegation
+//! tokens via `tokenauth=true`.
 //!
-//! The invariant: up to the end a user that there is not is answered as one with a wrong password is, with the same work. A proof is
-//! judged by the credential of that moment, not by that of the challenge.
+//! Invariants: an unknown user gets the same responses, after the same work, as a user with a wrong password. The proof
+//! is checked against the credential that is current when the proof arrives, not the one used for the challenge.
 
 use std::num::NonZeroU32;
 
@@ -13,18 +14,18 @@ use engine::metadata::scram::{ScramCredential, ScramMechanism};
 use super::{Failure, Identity, Mechanism, World, are_same, gs2, unescaped};
 use crate::security::principal::user_of;
 
-/// The longest message, in bytes: the first one is kept until the second comes.
+/// Maximum size of a SCRAM message in bytes. The first message stays in memory until the final one arrives.
 const MESSAGE_BYTES: usize = 4 << 10;
-/// What a client's GS2 header is when it acts as itself.
+/// The GS2 header of a client that sends no authorization id.
 const HEADER: &str = "n,,";
 
-/// The server's side, after its first message.
+/// Server-side SCRAM state between the server-first and client-final messages.
 pub struct Challenge {
     mechanism: ScramMechanism,
     name: String,
     is_token: bool,
     header: String,
-    /// The client's first message without its header.
+    /// The client-first message without its GS2 header.
     first: String,
     nonce: String,
     message: String,
@@ -32,7 +33,7 @@ pub struct Challenge {
 
 impl Challenge {
     pub(super) fn new(mechanism: ScramMechanism, first: &[u8], world: &World<'_>) -> Result<Challenge, Failure> {
-        let malformed = || Failure::invalid(Mechanism::Scram(mechanism), "its first message is malformed");
+        let malformed = || Failure::invalid(Mechanism::Scram(mechanism), "the SCRAM client-first message is malformed");
         let message = text(first).ok_or_else(malformed)?;
         let (as_whom, first) = gs2(message).ok_or_else(malformed)?;
         let (name, nonce, is_token) = parse_first(first).ok_or_else(malformed)?;
@@ -51,14 +52,14 @@ impl Challenge {
         self.message.clone().into()
     }
 
-    /// The server's final message, and who the client is.
+    /// Verifies the client-final message. Returns the server-final message and the client's identity.
     pub(super) fn judge(&self, last: &[u8], world: &World<'_>) -> Result<(Vec<u8>, Identity), Failure> {
         let (credential, identity) = self.credential(world);
         let user = identity.as_ref().ok().map(|identity| identity.user.clone());
         let refused =
             |reason| Failure { user: user.clone(), ..Failure::invalid(Mechanism::Scram(self.mechanism), reason) };
         let (signed, proof) =
-            self.parse_last(last).ok_or_else(|| refused("its final message is malformed, or of another exchange"))?;
+            self.parse_last(last).ok_or_else(|| refused("the SCRAM client-final message is malformed or belongs to another exchange"))?;
         let all = format!("{},{},{signed}", self.first, self.message);
         let signature = self.mechanism.hmac(&credential.stored_key, all.as_bytes());
         let is_right = are_same(&self.mechanism.hash(&xor(&proof, &signature)), &credential.stored_key)
@@ -70,7 +71,8 @@ impl Challenge {
         Ok((verifier(self.mechanism, &credential, &all).into(), identity))
     }
 
-    /// What the proof is over, and the proof.
+    /// Splits the client-final message into its signed part and the proof. Returns `None` if it is malformed or its
+    /// header or nonce does not match.
     fn parse_last<'m>(&self, last: &'m [u8]) -> Option<(&'m str, Vec<u8>)> {
         let (signed, proof) = text(last)?.rsplit_once(",p=")?;
         let mut attributes = signed.split(',');
@@ -79,11 +81,12 @@ impl Challenge {
         Some((signed, BASE64_STANDARD.decode(proof).ok().filter(|_| is_own)?))
     }
 
-    /// The name's credential and who has it; or one that no proof fits, the same each time, and why there is none.
+    /// Looks up the credential and identity of the user or token. If there is none, returns a deterministic fake
+    /// credential that no proof matches, with the reason.
     fn credential(&self, world: &World<'_>) -> (ScramCredential, Result<Identity, &'static str>) {
         let seed = [&[u8::from(self.is_token)], self.name.as_bytes()].concat();
         let secret = self.mechanism.hmac(&world.image.scram_secret.0, &seed);
-        let bits = u128::from_be_bytes(*secret.first_chunk().expect("a hash is longer"));
+        let bits = u128::from_be_bytes(*secret.first_chunk().expect("an HMAC has at least 16 bytes"));
         let nobodys = ScramCredential::new(self.mechanism, base36(bits).as_bytes(), &secret, MIN_ITERATIONS);
         let found = if self.is_token { self.of_token(world) } else { self.of_user(world) };
         match found {
@@ -117,7 +120,8 @@ fn text(message: &[u8]) -> Option<&str> {
     str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_BYTES)
 }
 
-/// The name, the nonce, and whether the name is a token's. Extensions that are not known are passed over, as Kafka does.
+/// Parses a client-first message into the name, the nonce, and whether the name is a token id. Unknown extensions are
+/// ignored, as in Kafka.
 fn parse_first(first: &str) -> Option<(String, &str, bool)> {
     let mut attributes = first.split(',').peekable();
     attributes.next_if(|attribute| attribute.starts_with("m="));
@@ -136,10 +140,10 @@ fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }
 
-/// The form of the salts and nonces that Java's clients make, so that a salt that is made up looks like most that are real.
+/// Formats `bits` in base 36, like the salts and nonces of Java clients, so that a fake salt looks real.
 fn base36(mut bits: u128) -> String {
     let digit = |_| {
-        let digit = char::from_digit((bits % 36) as u32, 36).expect("it is below the radix");
+        let digit = char::from_digit((bits % 36) as u32, 36).expect("a remainder modulo 36 is a base-36 digit");
         bits /= 36;
         digit
     };
@@ -150,10 +154,10 @@ fn random_text(random: &dyn Fn() -> u64) -> String {
     base36(u128::from(random()) << 64 | u128::from(random()))
 }
 
-/// A password under a new salt. It takes milliseconds.
+/// Derives the salted password with a new random salt. Takes milliseconds of CPU time.
 pub fn salted(mechanism: ScramMechanism, password: &str, random: &dyn Fn() -> u64) -> SaltedPassword {
     let salt = random_text(random).into_bytes();
-    let rounds = NonZeroU32::new(MIN_ITERATIONS.unsigned_abs()).expect("there are some");
+    let rounds = NonZeroU32::new(MIN_ITERATIONS.unsigned_abs()).expect("MIN_ITERATIONS is not zero");
     SaltedPassword { iterations: MIN_ITERATIONS, salted_password: hi(mechanism, password, &salt, rounds), salt }
 }
 
@@ -166,7 +170,7 @@ fn hi(mechanism: ScramMechanism, password: &str, salt: &[u8], iterations: NonZer
     salted
 }
 
-/// The client's side, for `corelog cluster`.
+/// The client side of a SCRAM exchange, used by `corelog cluster`.
 pub struct Login {
     mechanism: ScramMechanism,
     nonce: String,
@@ -174,19 +178,19 @@ pub struct Login {
 }
 
 impl Login {
-    /// As a user, or with the id of a delegation token. Nobody must foretell the nonce.
+    /// Starts an exchange for a user name or, with `is_token`, a delegation token id. `nonce` must be unpredictable.
     pub fn new(mechanism: ScramMechanism, name: &str, is_token: bool, nonce: &str) -> Login {
         let (name, extension) =
             (name.replace('=', "=3D").replace(',', "=2C"), if is_token { ",tokenauth=true" } else { "" });
         Login { mechanism, nonce: nonce.to_owned(), first: format!("n={name},r={nonce}{extension}") }
     }
 
-    /// Its first message.
+    /// Returns the client-first message.
     pub fn first(&self) -> Vec<u8> {
         format!("{HEADER}{}", self.first).into()
     }
 
-    /// Its final message, and the answer of a server that knows the password; `None` if the challenge is none.
+    /// Returns the client-final message and the expected server-final message, or `None` if `challenge` is invalid.
     pub fn last(&self, challenge: &[u8], password: &str) -> Option<(Vec<u8>, Vec<u8>)> {
         let challenge = text(challenge)?;
         let attribute = |name| challenge.split(',').find_map(|attribute| attribute.strip_prefix(name));
@@ -235,7 +239,7 @@ mod tests {
         let login = Login::new(Sha256, "user", false, &nonce[..20]);
         let (last, answer) = login
             .last(format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096").as_bytes(), "pencil")
-            .expect("a challenge");
+            .expect("the challenge is valid");
         assert_eq!(last, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=").as_bytes());
         assert_eq!(answer, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
@@ -245,8 +249,8 @@ mod tests {
         let image = with_user("right");
         let tried = |name, password| {
             let login = Login::new(Sha256, name, false, "nonce");
-            let challenge = Challenge::new(Sha256, &login.first(), &world(&image)).expect("it is well formed");
-            let (last, answer) = login.last(&challenge.message(), password).expect("a challenge");
+            let challenge = Challenge::new(Sha256, &login.first(), &world(&image)).expect("the client-first message is valid");
+            let (last, answer) = login.last(&challenge.message(), password).expect("the challenge is valid");
             let judged = challenge.judge(&last, &world(&image));
             (challenge.message, judged.map(|(said, who)| (said == answer, who.user)).map_err(|failure| failure.message))
         };
@@ -259,8 +263,8 @@ mod tests {
     #[test]
     fn a_password_that_changes_in_the_midst_is_of_no_use() {
         let login = Login::new(Sha256, "a,b", false, "nonce");
-        let challenge = Challenge::new(Sha256, &login.first(), &world(&with_user("old"))).expect("it is well formed");
-        let (last, _) = login.last(&challenge.message(), "old").expect("a challenge");
+        let challenge = Challenge::new(Sha256, &login.first(), &world(&with_user("old"))).expect("the client-first message is valid");
+        let (last, _) = login.last(&challenge.message(), "old").expect("the challenge is valid");
         assert!(challenge.judge(&last, &world(&with_user("old"))).is_ok());
         assert!(challenge.judge(&last, &world(&with_user("new"))).is_err());
     }

@@ -1,9 +1,9 @@
 //! Crashes while the disk is full.
 //!
-//! Each script is lived until one of its steps finds no more room than a little, and writes on until nothing is taken any
-//! more. Then the broker is killed, or the power goes, and the disk is as full as it was: the next start takes the room
-//! that was kept for it, listens soon, and serves what needs none. So does the one after it, and one after many that were
-//! killed before they served anybody. When there is room again produce is taken, without another start.
+//! At one step of each script the disk becomes nearly full, and writing continues until the broker accepts nothing
+//! more. The broker is then killed or loses power. The next start must use its reserved space, listen promptly and
+//! serve all requests that need no disk space. The same holds after a second crash, and after many interrupted starts.
+//! Once space is available again, produce must work without a restart.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,25 +20,25 @@ use crate::{setting, show_log};
 
 use Step::{Append, Commit, Create, Delete, Restart, Wait};
 
-/// A start on a full disk listens after no longer, in virtual time, and all that needs no room is answered in as much.
+/// Limit, in virtual time, for starting on a full disk and for serving requests that need no disk space.
 const SOON: Duration = Duration::from_secs(2);
-/// More than the room that is kept for a start would do for, if each took some.
+/// Enough starts to exhaust the startup reserve if each one leaked some of it.
 const MANY_STARTS: u64 = 80;
-/// Where a coordinator's largest batch finds room.
+/// The smallest journal, in bytes, that fits a coordinator's largest batch.
 const LEAST_JOURNAL: u64 = 1 << 20;
-/// Beside those of the script: one that is written until there is no room, and one that is deleted then.
+/// Creates two extra topics: one to fill the disk and one to delete once it is full.
 const OTHERS: [Step; 4] =
     [Create("filler", 1, STILL), Create("spare", 2, STILL), Append("spare", 1, 3, 20_000), Commit("filler", 1)];
 
-/// How a disk runs full, and how the life ends then.
+/// When the disk fills up and how the broker then crashes.
 #[derive(Debug, Clone, Copy)]
 struct Full {
-    /// Before this step of the script.
+    /// Index of the script step before which the disk fills up.
     step: usize,
-    /// What is left.
+    /// Bytes left free.
     spare: u64,
     end: CrashKind,
-    /// How many starts there are then before the one that is asked.
+    /// Number of extra restarts before the one that is checked.
     starts: u64,
 }
 
@@ -65,18 +65,18 @@ impl Life {
         self.watch(QUIET, || false)?;
         self.crash(full.end);
         self.start_often(full.starts, full.end)?;
-        self.serves_without_room(&member).map_err(|what| format!("after a crash {what}"))?;
+        self.serves_without_room(&member).map_err(|what| format!("after one crash: {what}"))?;
         self.crash(CrashKind::TotalPowerLoss);
-        self.serves_without_room(&member).map_err(|what| format!("after two crashes {what}"))?;
+        self.serves_without_room(&member).map_err(|what| format!("after two crashes: {what}"))?;
         if !self.attempt(Delete("spare"), SOON)? {
-            return Err("a topic cannot be deleted to make room".to_owned());
+            return Err("a topic could not be deleted to free space".to_owned());
         }
         self.cluster.world.set_disk_capacity(self.cluster.broker, 1 << 40);
-        self.check(true).map_err(|what| format!("with room again {what}"))
+        self.check(true).map_err(|what| format!("after space was freed: {what}"))
     }
 
-    /// Starts again and again. The first start is whole, and a third of those in the second half, and lives a little; the others
-    /// crash in the second half of the operations that a start takes.
+    /// Starts and crashes the broker `starts` times. The first start, and every third in the second half, completes and
+    /// runs briefly. The others crash in the second half of startup, measured in disk operations.
     fn start_often(&mut self, starts: u64, kind: CrashKind) -> Result<(), String> {
         let mut whole = 0;
         for number in 0..starts {
@@ -95,19 +95,19 @@ impl Life {
             let failures = self.cluster.take_failures();
             self.crash(kind);
             if !is_running {
-                return Err(format!("start {number} ends: {failures:?}"));
+                return Err(format!("the broker exited during start {number}: {failures:?}"));
             }
         }
         Ok(())
     }
 
-    /// Starts on a full disk, and is asked for what needs no room.
+    /// Starts the broker on a full disk and checks that it serves heartbeats and reads promptly.
     fn serves_without_room(&mut self, member: &Alone) -> Result<(), String> {
         let cluster = &self.cluster;
         cluster.start(self.shards, false);
         cluster.world.run_until(SOON, || cluster.is_ready() || !cluster.is_running());
         if !cluster.is_ready() || !cluster.is_running() {
-            return Err(format!("it does not listen: {:?}", cluster.take_failures()));
+            return Err(format!("the broker is not listening: {:?}", cluster.take_failures()));
         }
         let member = member.clone();
         self.ask_caller(SOON, async move |caller| beat(caller, &member).await)
@@ -118,7 +118,7 @@ impl Life {
         if took <= SOON { Ok(()) } else { Err(format!("reading takes {took:?}")) }
     }
 
-    /// What `ask` gives within that time.
+    /// Runs `action` on a new client. Fails if it does not finish within `limit`.
     fn ask_caller<T: 'static>(
         &self,
         limit: Duration,
@@ -134,23 +134,23 @@ impl Life {
         let cluster = &self.cluster;
         cluster.world.run_until(limit, || found.borrow().is_some() || !cluster.is_running());
         let value = found.borrow_mut().take();
-        value.ok_or_else(|| format!("no answer: {:?}", cluster.take_failures()))
+        value.ok_or_else(|| format!("no response: {:?}", cluster.take_failures()))
     }
 }
 
-/// Until the group's coordinator takes it for a member.
+/// Sends heartbeats until the coordinator accepts one.
 async fn beat(caller: &mut Caller, member: &Alone) {
     loop {
         match member.beat(caller).await {
             Some(ErrorCode::None) => return,
-            Some(other) => assert!(other.retriable(), "a member of a group is told {other:?}"),
+            Some(other) => assert!(other.retriable(), "Heartbeat returned the non-retriable error {other:?}"),
             None => {}
         }
         caller.pause().await;
     }
 }
 
-/// Where the disk of a script's lives runs full, with what is left and each end.
+/// Returns the combinations of step, free space and crash kind to test for a script.
 fn cases(script: &Script) -> Vec<Full> {
     let mut cases = Vec::new();
     for step in 0..script.steps.len() {
@@ -167,7 +167,8 @@ fn cases(script: &Script) -> Vec<Full> {
     cases
 }
 
-/// Lives all of them on threads that are `prepared`; what went wrong. `LIFE` names one script, `NTH` one step.
+/// Runs all cases on threads that call `prepare` first, and returns the failures. `LIFE` selects one script, `NTH` one
+/// step.
 fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
     let only = std::env::var("LIFE").ok();
     let scripts = SCRIPTS.iter().enumerate();
@@ -176,7 +177,7 @@ fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
         .flat_map(|(number, script)| cases(script).into_iter().map(move |full| (number, full)))
         .filter(|(_, full)| setting("NTH").is_none_or(|step| step == full.step as u64))
         .collect();
-    println!("{} lives", jobs.len());
+    println!("{} runs", jobs.len());
     each(&jobs, prepare, |(number, full)| {
         let life = Life::begin(&SCRIPTS[*number], *number as u64);
         let (journal, memory) = life.cluster.sizes();
@@ -189,7 +190,7 @@ fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
     })
 }
 
-/// What a planted bug does to them.
+/// Runs the full-disk cases with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
 pub(crate) fn found(bug: engine::planted::Bug) -> Vec<String> {
     fill_disks(|| engine::planted::plant(Some(bug)))
@@ -199,5 +200,5 @@ pub(crate) fn found(bug: engine::planted::Bug) -> Vec<String> {
 fn a_start_on_a_full_disk_serves_what_needs_no_room() {
     show_log();
     let wrong = fill_disks(|| {});
-    assert!(wrong.is_empty(), "{} lives:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
 }

@@ -1,5 +1,5 @@
-//! Directories that cannot be changed: a name that stays whatever is tried with it, as after `chattr +i` or on a disk that
-//! answers EIO for good, and what others have put beside ours. Each may cost itself and nothing else, in any life.
+//! Tests with directories that cannot be modified (as after `chattr +i`, or with a permanent EIO) and with foreign
+//! files in the data directory. Neither may affect anything else, before or after a restart.
 
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
 use engine::protocol::{ErrorCode, Records};
@@ -9,7 +9,7 @@ use super::*;
 use crate::clients::{Topic, error};
 use crate::connection::Connection;
 
-/// A partition of it has segments, and needs a new one for whatever comes 20 ms later.
+/// A script that leaves partitions with segments that roll after 20 ms, so later writes need a new file.
 const ROLLING: Script = Script {
     journal_bytes: 1 << 20,
     ..script("stuck", 1, &[Create("t", 2, "20"), Append("t", 0, 16, 20_000), Append("t", 1, 16, 20_000), Wait(1500)])
@@ -29,7 +29,7 @@ impl Life {
         Ok(life)
     }
 
-    /// The power goes, and nothing that no flush has covered is kept; the next life must have everything.
+    /// Cuts the power, discarding everything unflushed, and checks that the restarted broker lost no acknowledged data.
     fn live_on(&mut self) -> Result<(), String> {
         self.crash(CrashKind::TotalPowerLoss);
         self.start_in_peace()?;
@@ -46,7 +46,7 @@ impl Life {
     }
 }
 
-/// A topic is deleted whose directory cannot be.
+/// Deletes and recreates a topic whose directory cannot be removed.
 fn delete_stuck(code: i32) -> Result<(), String> {
     let mut life = Life::lived(&ROLLING, 1)?;
     life.stick("t-0", Some(code));
@@ -56,23 +56,23 @@ fn delete_stuck(code: i32) -> Result<(), String> {
     life.step(Append("t", 1, 16, 20_000))?;
     life.live_on()?;
     life.step(Append("t", 0, 16, 20_000))?;
-    // What remains of the first topic goes as soon as it can; of the second nothing does.
+    // The first topic's leftovers must be removed as soon as possible, without touching the second topic.
     life.stick("t-0", None);
     life.live_on()?;
     if life.files_in("t-0") > 0 {
-        return Err("the directory stays although it can be removed".to_owned());
+        return Err("the directory still exists although it can now be removed".to_owned());
     }
     life.live_on()?;
     life.step(Delete("t"))?;
     life.watch(QUIET, || false)?;
     let names = life.cluster.world.files(life.cluster.broker);
     match names.iter().find(|(file, _)| file.ends_with("partition.metadata")) {
-        Some((left, _)) => Err(format!("{} is left", left.display())),
+        Some((left, _)) => Err(format!("{} was not removed", left.display())),
         None => Ok(()),
     }
 }
 
-/// What a planted bug does to these lives.
+/// Runs this module's cases with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
 pub(crate) fn found(bug: engine::planted::Bug) -> Vec<String> {
     engine::planted::plant(Some(bug));
@@ -83,7 +83,7 @@ pub(crate) fn found(bug: engine::planted::Bug) -> Vec<String> {
         write_beside_many_stuck,
         || wait_after_another(libc::EMFILE, ErrorCode::RequestTimedOut),
     ];
-    let lived = lives.map(|live| catch_unwind(live).unwrap_or_else(|_| Err("a panic".to_owned())));
+    let lived = lives.map(|live| catch_unwind(live).unwrap_or_else(|_| Err("panicked".to_owned())));
     engine::planted::plant(None);
     lived.into_iter().filter_map(Result::err).collect()
 }
@@ -96,7 +96,8 @@ fn a_directory_that_cannot_be_removed_costs_itself_alone() {
     }
 }
 
-/// A partition's batches of so many bytes find no segment, while others are written for long.
+/// Writes batches of `bytes` bytes to a partition that cannot create segments, then checks that another partition
+/// sustains a long load.
 fn write_beside_stuck(bytes: usize) -> Result<(), String> {
     let mut life = Life::lived(&ROLLING, 1)?;
     life.stick("t-0", Some(libc::EIO));
@@ -113,7 +114,8 @@ fn write_beside_stuck(bytes: usize) -> Result<(), String> {
     life.live_on()
 }
 
-/// So many partitions find no segment that what they have fills the memory of all that waits for one.
+/// Checks that produce works while unwritable partitions hold enough data to fill the memory budget for undrained
+/// batches.
 fn write_beside_many_stuck() -> Result<(), String> {
     const MANY: i32 = 12;
     let mut life = Life::lived(&ROLLING, 1)?;
@@ -144,34 +146,34 @@ fn partitions_that_cannot_be_written_keep_no_other_from_produce() {
 #[test]
 fn a_start_leaves_the_operators_files_alone() {
     show_log();
-    let mut life = Life::lived(&ROLLING, 1).expect("a machine without faults");
+    let mut life = Life::lived(&ROLLING, 1).expect("the script succeeds without faults");
     life.crash(CrashKind::Kill);
     let backup =
         ["backup-2026/all.tar", "backup-2026/old-1/all.tar", "t-7/00000000000000000000.log.gz", "logs-1/app.log"];
     life.cluster.world.block_on(life.cluster.broker, |io| async move {
         for dir in ["backup-2026", "backup-2026/old-1", "t-7", "logs-1", "mount-0"] {
-            io.create_dir(&path(dir)).await.expect("a new name");
+            io.create_dir(&path(dir)).await.expect("the directory is created");
         }
         for file in backup {
-            io.open(&path(file), OpenMode::Create).await.expect("a new name");
+            io.open(&path(file), OpenMode::Create).await.expect("the file is created");
         }
-        io.sync_dir(Path::new(DATA_DIR)).await.expect("a disk that works");
+        io.sync_dir(Path::new(DATA_DIR)).await.expect("the directory sync succeeds");
     });
     life.crash(CrashKind::Kill);
     let count = |life: &Life| ["backup-2026", "t-7", "logs-1"].map(|name| life.files_in(name));
     for _ in 0..2 {
-        life.start_in_peace().expect("they are no reason not to start");
+        life.start_in_peace().expect("foreign files do not prevent startup");
         assert_eq!(count(&life), [2, 1, 1]);
         life.crash(CrashKind::Kill);
     }
-    life.start_in_peace().expect("a machine without faults");
-    // Topics of these names take nothing of it, not even when they go.
-    life.step(Create("logs", 2, STILL)).expect("nobody has that name");
-    life.step(Append("logs", 1, 16, 20_000)).expect("there is another directory");
-    life.watch(QUIET, || false).expect("it lives");
-    life.check(true).expect("all is there");
-    life.step(Delete("logs")).expect("it was made");
-    life.watch(QUIET, || false).expect("it lives");
+    life.start_in_peace().expect("the broker starts without faults");
+    // A topic with a colliding name must not touch the foreign files, even when it is deleted.
+    life.step(Create("logs", 2, STILL)).expect("the topic name is free");
+    life.step(Append("logs", 1, 16, 20_000)).expect("the partition uses its alternative directory");
+    life.watch(QUIET, || false).expect("the broker keeps running");
+    life.check(true).expect("no acknowledged data is lost");
+    life.step(Delete("logs")).expect("the topic is deleted");
+    life.watch(QUIET, || false).expect("the broker keeps running");
     assert_eq!(count(&life), [2, 1, 1]);
 }
 
@@ -181,23 +183,23 @@ const THREE_CORES: Script =
 #[test]
 fn a_journal_that_cannot_be_removed_keeps_no_broker_from_starting() {
     show_log();
-    let mut life = Life::lived(&THREE_CORES, 1).expect("a machine without faults");
+    let mut life = Life::lived(&THREE_CORES, 1).expect("the script succeeds without faults");
     life.crash(CrashKind::Kill);
     life.shards = 1;
     life.stick("@journal/2", Some(libc::EIO));
     for partition in 0..6 {
-        life.start_in_peace().expect("its records are taken over all the same");
-        life.step(Append("t", partition, 8, 20_000)).expect("it takes more");
-        life.live_on().expect("all is there");
+        life.start_in_peace().expect("the broker starts and recovers the undeletable journal");
+        life.step(Append("t", partition, 8, 20_000)).expect("the partition accepts writes");
+        life.live_on().expect("no acknowledged data is lost");
         life.crash(CrashKind::Kill);
     }
     life.stick("@journal/2", None);
-    life.start_in_peace().expect("a machine without faults");
-    assert_eq!(life.files_in("@journal/2"), 0, "it goes as soon as it can");
-    life.check(true).expect("all is there");
+    life.start_in_peace().expect("the broker starts without faults");
+    assert_eq!(life.files_in("@journal/2"), 0, "the old journal is removed as soon as possible");
+    life.check(true).expect("no acknowledged data is lost");
 }
 
-/// Sends one batch with this patience; what it is told.
+/// Produces one batch with the given timeout. Returns the error code, or `None` if the connection fails.
 async fn produce(io: &Io, address: std::net::SocketAddr, topic: &Topic, timeout_ms: i32) -> Option<ErrorCode> {
     let mut connection = Connection::open(io, address, 0).await.ok()?;
     let mut builder = BatchBuilder::new();
@@ -210,11 +212,12 @@ async fn produce(io: &Io, address: std::net::SocketAddr, topic: &Topic, timeout_
     Some(error(answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
 }
 
-/// Clients that wait for a day, and for three seconds. The first do not have all the memory of small requests.
+/// Number of clients with a one-day timeout. Together they do not exhaust the memory for small requests.
 const PATIENT: u64 = 30;
 const HASTY: u64 = 40;
 
-/// One client waits for room with the patience of a day; those after it are told in time what is the matter.
+/// Checks that requests with a 3 s timeout fail on time with `expected`, although requests with a one-day timeout are
+/// queued ahead of them.
 fn wait_after_another(code: i32, wanted: ErrorCode) -> Result<(), String> {
     let life = Life::lived(&ROLLING, 1)?;
     let (world, broker, address) = (&life.cluster.world, life.cluster.broker, life.cluster.address);
@@ -238,7 +241,7 @@ fn wait_after_another(code: i32, wanted: ErrorCode) -> Result<(), String> {
     let told = told.borrow();
     match told.len() == HASTY as usize && told.iter().all(|told| *told == Some(wanted)) {
         true => Ok(()),
-        false => Err(format!("{} of {HASTY} were told: {told:?}", told.len())),
+        false => Err(format!("{} of {HASTY} requests completed: {told:?}", told.len())),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::connection::Lost;
 
 /// Records of a transaction in each partition.
 const RECORDS: usize = 3;
-/// A step is tried so often before the transaction is left to the producer's next epoch.
+/// Attempts per step before the transaction is abandoned, to be resolved by the next producer epoch.
 const TRIES: usize = 8;
 
 pub(super) struct Writer {
@@ -37,7 +37,7 @@ pub(super) struct Writer {
     sequence: i32,
 }
 
-/// One of even number speaks as today's clients, the others as older ones.
+/// Runs transactions until the workload stops. Even-numbered writers use KIP-890, odd-numbered ones the older protocol.
 pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) {
     let mut writer = Writer::new(router, Topic::Atomic, number);
     let mut transactions = (number << 32)..;
@@ -49,7 +49,7 @@ pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) 
             if clients.stopping.get() {
                 return;
             }
-            if writer.write(&clients, transactions.next().expect("there are enough")).await.is_err() {
+            if writer.write(&clients, transactions.next().expect("the range is unbounded")).await.is_err() {
                 break;
             }
             clients.pause(&mut writer.router).await;
@@ -63,15 +63,15 @@ impl Writer {
         Writer { topic, router, id, bumps_epoch, coordinator: 0, producer: (-1, -1), sequence: 0 }
     }
 
-    /// Begins a transaction with records of the key 0 in the first partition. For one of even number, without faults.
+    /// Opens a transaction with records of key 0 in partition 0. Requires an even-numbered writer and no faults.
     pub(super) async fn leave_open(mut self) -> Writer {
         self.begin().await;
         self.router.back_off().await;
-        self.until_done(async |it| it.produce(0, 0).await).await.expect("it is taken");
+        self.until_done(async |it| it.produce(0, 0).await).await.expect("the batch is accepted");
         self
     }
 
-    /// Has its producer id; gives its coordinator.
+    /// Obtains a producer id and returns the coordinator's node id.
     pub(super) async fn begin(&mut self) -> i32 {
         while self.begin_anew().await.is_err() {
             self.router.back_off().await;
@@ -79,9 +79,9 @@ impl Writer {
         self.coordinator
     }
 
-    /// Without faults.
+    /// Commits the open transaction. Requires that no faults are active.
     pub(super) async fn commit(mut self) {
-        self.until_done(async |it| it.end(true).await).await.expect("it is committed");
+        self.until_done(async |it| it.end(true).await).await.expect("the transaction commits");
     }
 
     async fn begin_anew(&mut self) -> Result<(), Lost> {
@@ -109,7 +109,7 @@ impl Writer {
         let committed = !self.router.chance.one_in(4);
         clients.known.borrow_mut().transactions.insert(number, Some(false).filter(|_| !committed));
         self.until_done(async |it| it.end(committed).await).await?;
-        // As librdkafka, if it has not heard that its batches are stored.
+        // Reuse the sequence numbers, as librdkafka does if the batches were not acknowledged.
         if !committed && !self.bumps_epoch && self.router.chance.one_in(3) {
             self.sequence -= RECORDS as i32;
         }
@@ -128,7 +128,8 @@ impl Writer {
             match step(self).await {
                 Ok(ErrorCode::None) => return Ok(()),
                 Ok(told) if told.retriable() || told == ErrorCode::ConcurrentTransactions => {}
-                // With an older client's one epoch a request that is sent again after no answer could come in the next transaction.
+                // Retry only with KIP-890. Under a constant epoch, a delayed duplicate could land in the next
+                // transaction.
                 Err(Lost) if self.bumps_epoch => {}
                 _ => break,
             }
@@ -182,7 +183,8 @@ impl Writer {
     }
 }
 
-/// Judges what readers of committed records are shown of each partition, in peace.
+/// Checks the final `read_committed` contents: each transaction is fully visible or absent, in line with its known
+/// outcome.
 pub(super) fn judge(known: &Known, partitions: &[Vec<(i64, Record)>]) {
     let mut counts: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
     for (index, found) in partitions.iter().enumerate() {
@@ -192,13 +194,14 @@ pub(super) fn judge(known: &Known, partitions: &[Vec<(i64, Record)>]) {
     }
     for (number, is_committed) in &known.transactions {
         let count = counts.remove(number);
-        assert!(count.iter().flatten().all(|count| *count == RECORDS), "transaction {number:x} is torn: {count:?}");
-        assert!(is_committed.is_none_or(|is| is == count.is_some()), "transaction {number:x} is not as it has ended");
+        assert!(count.iter().flatten().all(|count| *count == RECORDS), "transaction {number:x} is partially visible: {count:?}");
+        assert!(is_committed.is_none_or(|is| is == count.is_some()), "the visibility of transaction {number:x} contradicts its outcome");
     }
-    assert!(counts.is_empty(), "nobody has written {counts:?}");
+    assert!(counts.is_empty(), "records of unknown transactions: {counts:?}");
 }
 
-/// Commits greater and greater offsets. What was acknowledged is what a coordinator shows next, or one that had no answer.
+/// Commits increasing offsets. The coordinator must always return the last acknowledged offset or one whose outcome is
+/// unknown.
 pub(super) async fn commit_offsets(clients: Rc<Clients>, mut router: Router) {
     let mut possible = vec![-1];
     for offset in 0.. {
@@ -211,7 +214,8 @@ pub(super) async fn commit_offsets(clients: Rc<Clients>, mut router: Router) {
     }
 }
 
-/// The first of `possible` was acknowledged last; the others may come at any time.
+/// Checks that the group's offset is in `possible`, then commits a new one. The first entry is the last acknowledged
+/// offset; the others may take effect at any time.
 async fn commit_and_look(router: &mut Router, committed_offset: i64, possible: &mut Vec<i64>) -> Result<(), Lost> {
     let (coordinator, name) = (router.coordinator(0, "group").await?, Topic::Atomic.name());
     let topics = Some(vec![OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] }]);
@@ -225,7 +229,7 @@ async fn commit_and_look(router: &mut Router, committed_offset: i64, possible: &
         .map(|topic| &topic.partitions[0])
         .filter(|it| (response.error_code, it.error_code) == (0, 0));
     let shown = shown.ok_or(Lost)?.committed_offset;
-    assert!(possible.contains(&shown), "the group has the offset {shown}, and none of {possible:?}");
+    assert!(possible.contains(&shown), "the committed offset is {shown}, expected one of {possible:?}");
     let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
     let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions }];
     possible.push(committed_offset);

@@ -1,7 +1,7 @@
-//! Replicas of a compacted log that could come to differ, by the rules of the model `compaction`.
+//! Scenarios in which replicas of a compacted log could diverge. They follow the rules of the `compaction` model.
 //!
-//! Keys are written a few times and never again, so that no later value hides a difference. Catching up is throttled, so that there is
-//! a middle of it.
+//! Each key is written only a few times, so that no later value hides a difference. Replication is throttled, so that
+//! faults can hit during catch-up.
 
 use super::atomic::Writer;
 use super::known::Topic;
@@ -14,7 +14,7 @@ use crate::seed::Outcome;
 
 const KEY: u64 = 0;
 
-/// Writes other keys for some seconds: segments are sealed and compacted meanwhile, and tombstones go.
+/// Writes other keys for a few seconds, so that segments are sealed and compacted and tombstones expire.
 fn go_on(client: &Client<'_>, first_key: u64) {
     for key in (first_key..).step_by(3).take(40) {
         client.put((key..key + 3).map(|key| (key, Some(key))).collect());
@@ -22,7 +22,8 @@ fn go_on(client: &Client<'_>, first_key: u64) {
     }
 }
 
-/// Replicas come and go, and take turns to lead, each compacting at a pace of its own. Two of them crash.
+/// Runs one seed in which replicas are reassigned, take turns as leader and compact at different rates. Brokers 2 and 3
+/// may crash.
 pub(crate) fn live(seed: u64) -> Outcome {
     with_three_idle(seed, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, mut chance) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, Chance::new(seed, 1));
@@ -52,7 +53,7 @@ pub(crate) fn live(seed: u64) -> Outcome {
                     nemesis.crashes += 1;
                 }
                 3 | 4 => nemesis.start_all(),
-                // The one that is down may have the last seat.
+                // The stopped broker may be the only electable replica.
                 _ if !client.has_leader() => nemesis.start_all(),
                 _ => {
                     let mut record = |_| (first_key + chance.below(24), Some(value).filter(|_| !chance.one_in(3)));
@@ -67,14 +68,14 @@ pub(crate) fn live(seed: u64) -> Outcome {
     })
 }
 
-/// K7: a follower that has forgotten in a crash how much is committed shows nothing of a log with holes.
+/// Compaction K7: a follower that lost its high watermark in a crash serves nothing from a log with compaction gaps.
 pub(crate) fn read_a_copy_after_its_crash() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
         let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
         client.move_to(&[3, 1], 2);
         client.put(vec![(KEY, Some(1)), (KEY, Some(2))]);
         go_on(&client, 100);
-        // It keeps its seat, in the ELR.
+        // Keep the crashed follower electable, in the ELR.
         client.set(TOPIC_RESOURCE, "keyed", "min.insync.replicas", "2");
         client.move_to(&[3, 2], 2);
         client.kill(&brokers[1]);
@@ -83,13 +84,14 @@ pub(crate) fn read_a_copy_after_its_crash() {
         cluster.world.run_for(ms(3_000));
         client.insist(async |clients, router, place| {
             router.refresh_from(2).await?;
-            assert!(!load::is_shown_by(clients, router, place, 2).await, "it shows a state that never was");
+            assert!(!load::is_shown_by(clients, router, place, 2).await, "the follower serves a state that never existed");
             Ok(())
         });
     });
 }
 
-/// K9: a replica has the records of a transaction, and its leader no longer the marker.
+/// Compaction K9: a transaction must end on a replica that has its records, even if the leader has compacted the marker
+/// away.
 pub(crate) fn miss_a_commit_marker() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, world) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, &cluster.world);
@@ -113,8 +115,8 @@ pub(crate) fn miss_a_commit_marker() {
     });
 }
 
-/// K5: a replica that has never seen a tombstone has to know, also after a crash, that some are gone. Else one that has missed them
-/// goes on with its values when this one leads.
+/// Compaction K5: a replica that never saw a tombstone must know, even after a crash, that tombstones were removed.
+/// Otherwise a follower that missed them would keep the deleted values once this replica leads.
 pub(crate) fn lead_with_a_copy() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
@@ -132,13 +134,13 @@ pub(crate) fn lead_with_a_copy() {
     });
 }
 
-/// K10: a replica is elected uncleanly in the midst of its catch-up. It lacks a value for the sake of a later one that it has not got,
-/// and another replica still has the first.
+/// Compaction K10: a replica is elected uncleanly during catch-up. It has neither a compacted-away value nor the later
+/// value that replaced it, while another replica still has the old value.
 pub(crate) fn elect_half_a_copy() {
     with_three_idle(1, Topic::Risky, |cluster, clients, nemesis| {
         let (client, brokers) = (Client { cluster, clients, place: (Topic::Risky, 0) }, cluster.brokers());
         client.move_to(&[2, 3], 2);
-        // It stays, and by its time the copy's first segment is sealed.
+        // This record survives compaction, and its timestamp makes the new replica roll its first segment.
         client.put(vec![(KEY + 1, Some(1))]);
         client.put(vec![(KEY, Some(1))]);
         client.kill(&brokers[2]);
@@ -150,7 +152,7 @@ pub(crate) fn elect_half_a_copy() {
         client.move_to(&[2, 3, 1], 1);
         cluster.world.run_for(ms(20_000));
         let compacted: u64 = brokers[0].stats().iter().map(|it| it.housekeeping.compacted_bytes.get()).sum();
-        assert_eq!(compacted, 0, "K2: half a copy is not compacted");
+        assert_eq!(compacted, 0, "compaction K2: a partial replica is not compacted");
         client.kill(&brokers[1]);
         client.move_to(&[1, 3, 2], 1);
         client.set(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "");

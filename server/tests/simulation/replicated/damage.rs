@@ -1,4 +1,5 @@
-//! A bit flips in any file of one replica, or a segment is gone: no client is told of it, and the segment is what it was again.
+//! Flips a bit in any file of one replica, or removes a segment. Clients must not notice, and the segment must be
+//! repaired.
 
 use std::path::Path;
 
@@ -15,10 +16,10 @@ use crate::chance::Chance;
 use crate::cluster::{Broker, Cluster};
 use crate::seed::Outcome;
 
-/// Flipped bits of each seed, one after another.
+/// Number of corruptions injected per seed, one at a time.
 const CASES: usize = 10;
 
-/// In odd seeds only readers find the damage, in even ones the scrub has to.
+/// Runs one seed. In odd seeds only readers detect the corruption; in even seeds the scrub must.
 pub(crate) fn live_of_damage(seed: u64) -> Outcome {
     let (mut chance, scrubs) = (Chance::new(seed, 0), seed.is_multiple_of(2));
     let mut layouts: Vec<_> = (0..3).map(|_| layout(&mut chance)).collect();
@@ -38,12 +39,12 @@ pub(crate) fn live_of_damage(seed: u64) -> Outcome {
             nemesis.state()
         );
         let broker = chance.pick(cluster.brokers());
-        // After a stop all is in segments; after a crash the journal is needed.
+        // After a clean stop all data is in segments; after a crash recovery needs the journal.
         if chance.one_in(3) {
             cluster.world.crash(broker.broker, CrashKind::Kill);
         } else {
             cluster.world.stop(broker.broker);
-            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "it does not stop");
+            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "the broker did not stop");
         }
         let of_segments = chance.one_in(2);
         let mut files = cluster.world.files(broker.broker);
@@ -52,11 +53,11 @@ pub(crate) fn live_of_damage(seed: u64) -> Outcome {
             nemesis.start_all();
             continue;
         };
-        let before = cluster.world.file_content(broker.broker, path).expect("it is there");
+        let before = cluster.world.file_content(broker.broker, path).expect("the file exists");
         let (what, is_done) = match is_segment(path) {
             true if chance.one_in(8) => ("lost segments", cluster.world.lose_file(broker.broker, path).is_ok()),
-            true => ("bits of segments", cluster.world.flip_bit(broker.broker, path).is_some()),
-            false => ("bits of other files", cluster.world.flip_bit(broker.broker, path).is_some()),
+            true => ("bit flips in segments", cluster.world.flip_bit(broker.broker, path).is_some()),
+            false => ("bit flips in other files", cluster.world.flip_bit(broker.broker, path).is_some()),
         };
         *nemesis.tally.entry(what).or_default() += u64::from(is_done);
         (nemesis.crashes, nemesis.faults) = (nemesis.crashes + 1, nemesis.faults + 1);
@@ -83,7 +84,8 @@ fn read_all_of(cluster: &Cluster, clients: &std::rc::Rc<Clients>, broker: &Broke
     cluster.world.block_on(cluster.clients, move |io| load::read_replica(clients, io, replica));
 }
 
-/// Whether no batch differs by one bit from what it was. One that was not committed may have been cut, and another written there.
+/// Returns true if no batch differs from `before` by exactly one bit. Larger differences are allowed, because an
+/// uncommitted batch may have been truncated and overwritten.
 fn has_same_batches(before: &[u8], now: &[u8]) -> bool {
     let mut position = 0;
     engine::record::batches(before).map_while(Result::ok).all(|batch| {
@@ -99,7 +101,8 @@ fn damage_is_repaired_where_the_index_is_lost_too() {
     [Finder::Scrub, Finder::Reader, Finder::ReaderOfOpenSegment].into_iter().for_each(repair_holes);
 }
 
-/// A cut learns the producers from the batches before it. One that passed over damage forgot their transactions' ends for good.
+/// Truncation rebuilds producer state from the earlier batches. Skipping a corrupt range would permanently lose
+/// transaction markers.
 #[test]
 fn a_cut_has_damage_before_it_repaired_first() {
     with_three_idle(1, Topic::Kept, |cluster, clients, nemesis| {
@@ -122,14 +125,14 @@ fn a_cut_has_damage_before_it_repaired_first() {
             router.ask(2, ProduceRequest { acks: 1, ..request }, 11).await.map(drop)
         });
         cluster.world.stop(old.broker);
-        assert!(cluster.world.run_until(ms(30_000), || !old.is_running()), "it does not stop");
+        assert!(cluster.world.run_until(ms(30_000), || !old.is_running()), "the broker did not stop");
         let (path, _) = cluster
             .world
             .files(old.broker)
             .into_iter()
             .find(|(path, bytes)| is_segment(path) && *bytes > 0)
-            .expect("it has one");
-        let content = || cluster.world.file_content(old.broker, &path).expect("it is there");
+            .expect("the broker has a segment");
+        let content = || cluster.world.file_content(old.broker, &path).expect("the segment exists");
         let (before, mut flipped) = (content(), content());
         flipped[1_000] ^= 1;
         cluster.world.put_file(old.broker, &path, &flipped);
@@ -137,7 +140,7 @@ fn a_cut_has_damage_before_it_repaired_first() {
         cluster.world.run_for(ms(10_000));
         nemesis.start_all();
         client.move_to(&[3, 2], 2);
-        assert_eq!(content()[..2_000], before[..2_000], "nobody but the cut has read there");
+        assert_eq!(content()[..2_000], before[..2_000], "the truncation repaired the range, which nothing else read");
         client.set(TOPIC_RESOURCE, "kept", "min.insync.replicas", "1");
         client.move_to(&[1, 2, 3], 3);
     });
@@ -147,11 +150,11 @@ fn a_cut_has_damage_before_it_repaired_first() {
 enum Finder {
     Scrub,
     Reader,
-    /// The broker has its runs in memory.
+    /// A reader, while the broker has the segment's checksum ranges in memory.
     ReaderOfOpenSegment,
 }
 
-/// Of a sealed segment that is larger than one answer of another replica, and of the last one.
+/// Checks repair without an index, for the active segment and for a sealed segment larger than one repair response.
 fn repair_holes(finder: Finder) {
     with_three_idle(1, Topic::Kept, |cluster, clients, nemesis| {
         let (client, broker) = (Client { cluster, clients, place: (Topic::Kept, 0) }, &cluster.brokers()[1]);
@@ -161,7 +164,7 @@ fn repair_holes(finder: Finder) {
         };
         let stop = || {
             cluster.world.stop(broker.broker);
-            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "it does not stop");
+            assert!(cluster.world.run_until(ms(30_000), || !broker.is_running()), "the broker did not stop");
         };
         client.set(TOPIC_RESOURCE, "kept", "segment.ms", "1000000");
         client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "1500000");
@@ -173,15 +176,15 @@ fn repair_holes(finder: Finder) {
         let mut segments = cluster.world.files(broker.broker);
         segments.retain(|(path, bytes)| is_segment(path) && *bytes > 0);
         assert_eq!(segments.len(), 2);
-        let content = |path: &Path| cluster.world.file_content(broker.broker, path).expect("it is there");
+        let content = |path: &Path| cluster.world.file_content(broker.broker, path).expect("the segment exists");
         let before: Vec<_> = segments.iter().map(|(path, _)| content(path)).collect();
         for ((path, _), mut bytes) in segments.iter().zip(before.clone()) {
             let late = bytes.len() - 100_000;
             [1_000, 100_000, late].into_iter().for_each(|at| bytes[at] ^= 1);
             cluster.world.put_file(broker.broker, path, &bytes);
-            cluster.world.lose_file(broker.broker, &path.with_extension("index")).expect("it has one");
+            cluster.world.lose_file(broker.broker, &path.with_extension("index")).expect("the segment has an index");
         }
-        // The open segment's index is written with its hole before anybody reads there.
+        // Have the active segment's index written with the gap before any reader reaches it.
         nemesis.start_all();
         client.move_to(&[1, 2, 3], 3);
         client.set(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");

@@ -1,4 +1,4 @@
-//! One broker's trouble must not hold up what could be served, nor mislead its clients.
+//! A fault on one broker must neither delay requests that could be served nor mislead clients.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use crate::clients::error;
 use crate::cluster::{Broker, Cluster};
 use crate::connection::{Answer, Connection, Lost};
 
-/// Of some 180 bytes for each record.
+/// Builds a Produce request with about 180 bytes per record.
 fn produce_request(io: &Io, place: Place, records: u64) -> ProduceRequest<'static> {
     let records: Vec<Record> = (0..records).map(|key| (key, Some(19))).collect();
     let batch = load::batch_of(io, &records, (-1, -1, -1), false);
@@ -41,7 +41,7 @@ fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
         clients.min_insync.set(2);
     };
     live(1, 1, &[Topic::Short, Topic::Kept], prepare, |cluster, clients, _| {
-        // One of them stays in the ELR, and has what is to be deleted.
+        // One crashed broker stays in the ELR and has the records to be deleted, so DeleteRecords waits.
         cluster.brokers()[1..].iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
         cluster.world.run_for(ms(5_000));
         let (io, address) = (cluster.world.io(cluster.clients, 0), cluster.address);
@@ -49,27 +49,27 @@ fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
             io.clone().spawn(Class::Foreground, async move {
                 let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: -1 }; 25_000];
                 let topics = vec![DeleteRecordsTopic { name: Topic::Short.name().into(), partitions }];
-                let mut connection = Connection::open(&io, address, 0).await.expect("it is up");
+                let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
                 connection.ask(&DeleteRecordsRequest { topics, timeout_ms: 60_000 }, 1).await.ok();
             });
         }
         cluster.world.run_for(ms(5_000));
-        // Connections are dealt out to its cores.
+        // Use several connections, because they are distributed over the cores.
         for _ in 0..6 {
             let (read, shared) = (clients.known.borrow().read, clients.clone());
             cluster.world.block_on(cluster.clients, move |io| async move {
                 let mut router = shared.router(io.clone(), 0);
-                router.refresh_from(1).await.expect("small requests are answered");
+                router.refresh_from(1).await.expect("small requests are served");
                 let large = produce_request(&io, (Topic::Risky, 0), 3_000);
-                router.ask(1, large, 11).await.expect("so are large ones");
+                router.ask(1, large, 11).await.expect("large requests are served");
                 assert!(load::is_shown_by(&shared, &mut router, (Topic::Kept, 0), 1).await);
             });
             assert!(clients.known.borrow().read > read, "consumers get no records");
         }
-        // Their clients' patience is over. One request of each core is at its shard.
+        // By now the clients have timed out. Each core still has one request at its shard.
         cluster.world.run_for(ms(20_000));
         let held = cluster.stats().iter().map(|core| core.accounts[Memory::Received as usize].get()).max();
-        assert!((300_000..600_000).contains(&held.expect("it has cores")), "requests hold {held:?} bytes");
+        assert!((300_000..600_000).contains(&held.expect("the broker has cores")), "requests hold {held:?} bytes");
     });
 }
 
@@ -85,8 +85,8 @@ fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
         let (clients, addresses) = (clients.clone(), super::addresses(cluster));
         let is_in_time = cluster.world.block_on(cluster.clients, move |io| async move {
             let mut router = clients.router(io.clone(), 0);
-            // Its journal has room for some of these, and the queue waits with the next.
-            let mut flood = Connection::open(&io, addresses[1], 0).await.expect("it is up");
+            // Some of these requests fill the journal; the next one blocks the produce queue.
+            let mut flood = Connection::open(&io, addresses[1], 0).await.expect("the broker accepts connections");
             let large = produce_request(&io, busy, 600);
             io.spawn(Class::Foreground, async move {
                 for _ in 0..40 {
@@ -112,17 +112,17 @@ fn a_leader_whose_disk_hangs_hands_over_a_quiet_partition() {
             };
             or(insist, late).await
         });
-        assert!(is_in_time, "its producer waits for as long as it has said");
+        assert!(is_in_time, "the quiet partition's producer was left waiting for its request timeout");
         cluster.world.run_for(ms(40_000));
     });
 }
 
-/// librdkafka asks once a second while its leader is silent.
+/// librdkafka requests metadata only once a second while a leader is unresponsive.
 #[test]
 fn who_asks_just_before_a_lease_ends_is_told_the_new_leader() {
     let [moving, staying] = [0, 1].map(|index| (Topic::Kept, index));
     with_three_idle(1, Topic::Kept, |cluster, clients, _| {
-        let [_, asked, paused] = cluster.brokers() else { unreachable!("there are three") };
+        let [_, asked, paused] = cluster.brokers() else { unreachable!("the cluster has three brokers") };
         cluster.world.crash(asked.broker, CrashKind::Kill);
         asked.start(1, false);
         Client { cluster, clients, place: moving }.move_to(&[3, 1, 2], 3);
@@ -135,17 +135,17 @@ fn who_asks_just_before_a_lease_ends_is_told_the_new_leader() {
             let (mut router, told) = (clients.router(io.clone(), 0), told.clone());
             io.spawn(Class::Foreground, async move {
                 let sent = router.io.now();
-                let shown = router.refresh_from(2).await.and_then(|()| router.of(moving)).expect("it is answered");
+                let shown = router.refresh_from(2).await.and_then(|()| router.of(moving)).expect("the Metadata request succeeds");
                 told.borrow_mut().push((sent, router.io.now(), shown.leader != 3));
             });
             cluster.world.run_for(ms(50));
         }
         let told = told.take();
-        let failover = told.iter().filter(|(.., is_new)| *is_new).map(|(_, at, _)| *at).min().expect("another leads");
+        let failover = told.iter().filter(|(.., is_new)| *is_new).map(|(_, at, _)| *at).min().expect("a new leader is elected");
         for (sent, answered, is_new) in told {
             let before = failover.since(sent.min(failover));
-            assert!(is_new || before > ms(250), "who has asked {before:?} before is told the silent one");
-            assert!(answered.since(sent) < ms(100) || before < ms(1_000), "it waits {before:?} before");
+            assert!(is_new || before > ms(250), "a request sent {before:?} before the failover returned the unresponsive leader");
+            assert!(answered.since(sent) < ms(100) || before < ms(1_000), "a request sent {before:?} before the failover was delayed");
         }
     });
 }
@@ -155,7 +155,7 @@ fn a_voter_whose_disk_hangs_sends_clients_elsewhere_though_it_has_led_nothing() 
     let prepare = |_: &Cluster, clients: &Clients| clients.stop();
     live(1, 3, &[Topic::Kept], prepare, |cluster, clients, _| {
         let follows = |it: &&Broker| it.stats().iter().all(|core| core.replication.is_controller.get() == 0);
-        let hung = cluster.brokers().iter().find(follows).expect("two of them do");
+        let hung = cluster.brokers().iter().find(follows).expect("two voters are not the active controller");
         let others: &[i32] = [&[2, 3], &[1, 3], &[1, 2]][hung.node_id as usize - 1];
         let [first, second] = [0, 1].map(|index| Client { cluster, clients, place: (Topic::Kept, index) });
         [&first, &second].into_iter().for_each(|client| client.move_to(others, 2));
@@ -181,7 +181,7 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
         let [kept, doomed] = [Topic::Short, Topic::Risky].map(|topic| Client { cluster, clients, place: (topic, 0) });
         doomed.insist(async |clients, router, place| clients.create(router, place.0.name()).await);
         kept.move_to(&[1, 2, 3], 3);
-        // So much that it has a directory.
+        // Write enough for the partition to get a directory.
         (0..20).for_each(|_| doomed.put((0..300).map(|key| (key, Some(19))).collect()));
         cluster.world.run_for(ms(2_000));
         cluster.world.hang_disks(cluster.brokers()[1].broker, ms(70_000));
@@ -196,7 +196,7 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
         });
         kept.wish(vec![2, 1, 3]);
         cluster.world.run_for(ms(1_000));
-        // It has to know that it leads, in order to hand over.
+        // The broker must learn that it is the leader before it can hand leadership over.
         kept.insist(async |_, router, place| {
             let answer = router.ask(router.of(place)?.leader, produce_request(&router.io, place, 1), 11).await?;
             is_acknowledged(&answer)
@@ -205,7 +205,7 @@ fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
     });
 }
 
-/// librdkafka gives up all that it has for a topic which a broker does not know.
+/// librdkafka fails all queued records of a topic that a broker reports as unknown.
 #[test]
 fn a_broker_that_wakes_tells_of_a_topic_that_was_made_meanwhile() {
     with_three_idle(1, Topic::Kept, |cluster, clients, _| {
@@ -215,9 +215,9 @@ fn a_broker_that_wakes_tells_of_a_topic_that_was_made_meanwhile() {
         new.insist(async |clients, router, place| clients.create(router, place.0.name()).await);
         cluster.world.run_for(ms(5_000));
         let names = cluster.world.block_on(cluster.clients, move |_| async move {
-            let mut connection = Connection::open(&io, woken, 0).await.expect("its kernel accepts");
+            let mut connection = Connection::open(&io, woken, 0).await.expect("the paused broker's kernel accepts the connection");
             let request = MetadataRequest { topics: None, ..Default::default() };
-            let answer = connection.ask(&request, 12).await.expect("it wakes");
+            let answer = connection.ask(&request, 12).await.expect("the broker resumes and responds");
             let topics = answer.message::<MetadataResponse<'_>>().topics;
             topics.iter().filter_map(|topic| topic.name.as_deref().map(str::to_owned)).collect::<Vec<_>>()
         });
@@ -225,7 +225,8 @@ fn a_broker_that_wakes_tells_of_a_topic_that_was_made_meanwhile() {
     });
 }
 
-/// Told that it is out of order, librdkafka sends all that it has no answer to under a new epoch, also what is stored.
+/// After an out-of-order error, librdkafka resends all unacknowledged batches under a new epoch, duplicating those
+/// already stored.
 #[test]
 fn a_batch_behind_one_that_a_follower_has_refused_is_to_be_sent_again() {
     with_three_idle(1, Topic::Short, |cluster, clients, _| {
@@ -235,14 +236,14 @@ fn a_batch_behind_one_that_a_follower_has_refused_is_to_be_sent_again() {
             cluster.world.block_on(cluster.clients, move |io| async move {
                 let batch = load::batch_of(&io, &[(0, Some(0))], (producer_id, 0, sequence), false);
                 let answer = clients.router(io, 0).ask(broker, load::produce_request(place, batch), 11).await;
-                let answer = answer.expect("it is answered");
+                let answer = answer.expect("the broker responds");
                 let told = &answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0];
                 (error(told.error_code), told.current_leader.leader_id)
             })
         };
         client.move_to(&[1, 2, 3], 3);
         assert_eq!(send(7, 0, 1).0, ErrorCode::None);
-        // The log knows the first of them, and would take any sequence of the other.
+        // The log knows producer 7, and would accept any sequence from producer 8.
         let next = [(7, 1), (8, 0)];
         next.iter().for_each(|(id, at)| assert_eq!(send(*id, *at, 2), (ErrorCode::NotLeaderOrFollower, 1)));
         client.move_to(&[2, 1, 3], 3);

@@ -1,19 +1,20 @@
-//! What clients were told, and whether that fits together. What does not ends the seed at once.
+//! Records the responses that clients received and checks that they are consistent. An inconsistency panics
+//! immediately.
 
 use std::collections::BTreeMap;
 
-/// What a topic promises.
+/// The test topics, each with a different guarantee.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
-    /// Every record, once, in its producer's order.
+    /// Keeps every record exactly once, in producer order.
     Kept,
-    /// The last record of each key, and none of a key that was deleted.
+    /// Compacted: keeps the last record of each key that was not deleted.
     Keyed,
-    /// Every record from where its log begins.
+    /// Keeps every record from the log start offset on.
     Short,
-    /// Transactions, all of each or nothing.
+    /// Transactional: each transaction is fully visible or not at all.
     Atomic,
-    /// Only that all replicas have the same in the end: its leaders are elected uncleanly.
+    /// Allows unclean elections: guarantees only that all replicas converge.
     Risky,
 }
 
@@ -29,30 +30,31 @@ impl Topic {
 
 pub(super) type Place = (Topic, i32);
 
-/// A key, and a value unless it is a tombstone. A value has its producer's number above its own.
+/// (key, value), with `None` for a tombstone. A value has the producer number in its high 32 bits and a counter in the
+/// low bits.
 pub(super) type Record = (u64, Option<u64>);
 
 #[derive(Default)]
 pub(super) struct Known {
     records: BTreeMap<Place, BTreeMap<i64, Record>>,
-    /// The greatest end that was shown or acknowledged in each leader epoch.
+    /// The highest end offset observed or acknowledged in each leader epoch.
     ends: BTreeMap<Place, BTreeMap<i32, i64>>,
-    /// The greatest start that DeleteRecords has answered.
+    /// The highest log start offset that DeleteRecords has returned.
     pub starts: BTreeMap<Place, i64>,
-    /// By its number: whether a transaction was committed, if its producer knows.
+    /// Whether each transaction committed, by number; `None` if its producer does not know.
     pub transactions: BTreeMap<u64, Option<bool>>,
     pub acknowledged: u64,
-    /// Those of them in transactions.
+    /// Number of acknowledged records that were part of transactions.
     pub in_transactions: u64,
-    /// Records of [`Topic::Risky`] that were acknowledged at an offset that another one had got before.
+    /// Number of [`Topic::Risky`] records seen at an offset that previously held another record.
     pub given_up: u64,
-    /// The last value of each of its keys, as the first replica has shown it in peace.
+    /// The last value per key of each `Risky` partition, taken from the first replica in the final check.
     outcomes: BTreeMap<Place, BTreeMap<u64, Option<u64>>>,
     pub read: u64,
 }
 
 impl Known {
-    /// S1, S6: an offset that was acknowledged or shown never has another record.
+    /// Checks replication S1 and S6: the record at an acknowledged or fetched offset never changes.
     pub(super) fn is_at(&mut self, place: Place, offset: i64, record: Record) {
         let known = *self.records.entry(place).or_default().entry(offset).or_insert(record);
         if place.0 == Topic::Risky {
@@ -61,13 +63,14 @@ impl Known {
         assert_eq!(known, record, "{place:?} has had two records at {offset}");
     }
 
-    /// Up to where the log is promised to reach.
+    /// Returns the end offset that the log is guaranteed to reach.
     pub(super) fn end(&self, place: Place) -> i64 {
         let records = self.records.get(&place).filter(|_| place.0 != Topic::Risky);
         records.and_then(BTreeMap::last_key_value).map_or(0, |(offset, _)| offset + 1)
     }
 
-    /// S7: what a leader of that epoch has to show at least.
+    /// Returns the lowest end offset that a leader of `epoch` may report (replication S7: the visible end never goes
+    /// back).
     pub(super) fn least_end(&self, place: Place, epoch: i32) -> i64 {
         self.ends.get(&place).and_then(|ends| ends.range(..=epoch).map(|(_, end)| *end).max()).unwrap_or(0)
     }
@@ -75,13 +78,14 @@ impl Known {
     pub(super) fn end_shown(&mut self, place: Place, epoch: i32, least: i64, end: i64) {
         assert!(
             end >= least || place.0 == Topic::Risky,
-            "{place:?} shows the end {end} in epoch {epoch}, and has shown {least}"
+            "{place:?} reports end offset {end} in epoch {epoch}, after reporting {least}"
         );
         let known = self.ends.entry(place).or_default().entry(epoch).or_default();
         *known = end.max(*known);
     }
 
-    /// S4: judges all that a replica has, in peace.
+    /// Checks a replica's full contents after faults have stopped (replication S4: ISR and ELR members have every
+    /// committed record).
     pub(super) fn judge(&mut self, place: Place, replica: i32, start: i64, found: &[(i64, Record)]) {
         let what = format!("{place:?} on broker {replica}");
         if place.0 == Topic::Risky {
@@ -92,7 +96,7 @@ impl Known {
         let known = self.records.entry(place).or_default();
         assert!(
             start >= self.starts.get(&place).copied().unwrap_or(0),
-            "{what} has deleted records again, from {start}"
+            "{what} serves deleted records again, from offset {start}"
         );
         assert!(start == 0 || place.0 == Topic::Short, "{what} begins at {start}");
         if place.0 == Topic::Keyed {
@@ -114,7 +118,7 @@ impl Known {
     }
 }
 
-/// Of the keys that are not deleted.
+/// Returns the last value of each key, omitting deleted keys.
 fn last_values<'a>(records: impl Iterator<Item = &'a Record>) -> BTreeMap<u64, Option<u64>> {
     let mut last: BTreeMap<_, _> = records.copied().collect();
     last.retain(|_, value| value.is_some());

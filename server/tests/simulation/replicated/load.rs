@@ -37,29 +37,29 @@ use crate::connection::Lost;
 use crate::shared::{Load, Shared};
 use crate::{classic, reconciling};
 
-/// Partitions of each topic.
+/// Number of partitions per topic.
 pub(super) const PARTITIONS: i32 = 2;
-/// The topic that is deleted and made again.
+/// The topic that is repeatedly deleted and recreated.
 const CHURN: &str = "churn";
 
-/// What the clients share.
+/// State shared by all clients of a cluster workload.
 pub(super) struct Clients {
     seed: u64,
     addresses: Vec<SocketAddr>,
     topics: Vec<Topic>,
-    /// The fewest replicas that a partition is given, and the most.
+    /// The (minimum, maximum) replication factor of a partition.
     pub factors: (u64, u64),
     pub min_insync: Cell<u64>,
     pause_ms: u64,
-    /// Whether a disk may be lost, or an older one come back.
+    /// Whether a disk may be lost or restored from an older copy.
     pub loses_disks: bool,
-    /// Whether anybody moves partitions and changes voters.
+    /// Whether admin clients reassign partitions and change the voters.
     pub administrates: Cell<bool>,
     changes_voters: bool,
     pub voter_changes: Cell<u64>,
     pub known: RefCell<Known>,
     pub given: RefCell<Given>,
-    /// What members of groups share.
+    /// State shared by the group members.
     pub members: Rc<Shared>,
     pub stopping: Cell<bool>,
     pub running: Cell<usize>,
@@ -100,7 +100,7 @@ impl Clients {
         self.topics.iter().flat_map(|topic| (0..PARTITIONS).map(|index| (*topic, index))).collect()
     }
 
-    /// Makes the topics, then starts all clients.
+    /// Creates the topics, then starts all clients.
     pub(super) async fn start(self: Rc<Clients>, io: Io) {
         let mut router = self.router(io.clone(), 0);
         for topic in &self.topics {
@@ -196,7 +196,7 @@ async fn start_members(clients: Rc<Clients>, mut router: Router) {
     while router.of(place).is_err() || sharing::prepare(&mut router).await.is_err() {
         router.back_off().await;
     }
-    let (name, id) = (place.0.name().to_owned(), router.of(place).expect("it was just there").topic_id);
+    let (name, id) = (place.0.name().to_owned(), router.of(place).expect("the partition's metadata is cached").topic_id);
     members.set_topic(Some(crate::clients::Topic { name, id, partitions: PARTITIONS }));
     for number in 0..2 {
         members.run(&io, classic::take_part(members.clone(), io.clone(), number));
@@ -209,7 +209,7 @@ async fn start_members(clients: Rc<Clients>, mut router: Router) {
     }
 }
 
-/// The batch of these records; `producer` is id, epoch and first sequence.
+/// Encodes `records` as a batch. `producer` is (id, epoch, base sequence).
 pub(super) fn batch_of(io: &Io, records: &[Record], producer: (i64, i16, i32), is_transactional: bool) -> Bytes {
     let mut builder = BatchBuilder::new().producer(producer.0, producer.1, producer.2).transactional(is_transactional);
     for (key, value) in records {
@@ -241,12 +241,13 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
     };
     let (mut unanswered, mut sequence) = (VecDeque::<(Vec<Record>, Bytes)>::new(), 0);
     while !clients.stopping.get() || !unanswered.is_empty() {
-        // A log takes any sequence from a producer that it does not know, as Kafka's does; compaction keeps one batch of each.
+        // Pipeline only once the log knows the producer: as in Kafka, an unknown producer may start at any sequence.
+        // Compaction keeps only one batch per producer.
         let in_flight =
             if place.0 == Topic::Kept && clients.known.borrow().end(place) > 0 && sequence > 12 { 3 } else { 1 };
         while unanswered.len() < in_flight && !clients.stopping.get() {
             let (count, chance) = (router.chance.between(1, 12), &mut router.chance);
-            // Keys go out of use: else later values would hide what has become of earlier ones.
+            // Retire keys over time, so that later values do not hide the fate of earlier ones.
             let mut record = |n| {
                 (
                     n / 8 + chance.below(40),
@@ -254,7 +255,7 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
                 )
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
-            // After an unclean election its sequence would have a gap.
+            // No idempotence on this topic: an unclean election would leave a sequence gap.
             let producer = if place.0 == Topic::Risky { (-1, -1, -1) } else { (id, 0, sequence as i32) };
             let batch = batch_of(&router.io, &records, producer, false);
             unanswered.push_back((records, batch));
@@ -278,17 +279,17 @@ pub(super) async fn send(
         let response: ProduceResponse<'_> = answer.message();
         let told = &response.responses[0].partition_responses[0];
         if told.error_code != 0 {
-            assert!(error(told.error_code).retriable(), "{place:?} refuses a batch: {:?}", error(told.error_code));
+            assert!(error(told.error_code).retriable(), "{place:?} rejected a batch: {:?}", error(told.error_code));
             return Err(Lost);
         }
-        let (records, mut known) = (unanswered.pop_front().expect("it was sent").0, clients.known.borrow_mut());
+        let (records, mut known) = (unanswered.pop_front().expect("each response has a pending batch").0, clients.known.borrow_mut());
         known.acknowledged += if place.0 == Topic::Risky { 0 } else { records.len() as u64 };
         (told.base_offset..).zip(records).for_each(|(offset, record)| known.is_at(place, offset, record));
     }
     Ok(())
 }
 
-/// Writes to a topic that nobody reads, until no replica has taken anything for a while.
+/// Writes to an otherwise unused topic until no write has been accepted for 10 s.
 pub(super) async fn fill_disks(clients: Rc<Clients>, io: Io) {
     let mut router = clients.router(io.clone(), 0);
     while clients.create(&mut router, Topic::Risky.name()).await.is_err() {
@@ -305,7 +306,7 @@ pub(super) async fn fill_disks(clients: Rc<Clients>, io: Io) {
     }
 }
 
-/// What one Fetch has brought.
+/// The result of one Fetch.
 #[derive(Default)]
 struct Fetched {
     records: Vec<(i64, Record)>,
@@ -313,7 +314,8 @@ struct Fetched {
     high_watermark: i64,
 }
 
-/// From the leader, unless a replica is named. Of `Topic::Atomic` only what is committed. `None` if the offset is given up.
+/// Fetches from `replica`, or from the leader by default. Uses `read_committed` for `Topic::Atomic`. Returns `None` if
+/// the offset is legitimately out of range.
 async fn fetch(
     clients: &Clients,
     router: &mut Router,
@@ -342,19 +344,19 @@ async fn fetch(
             clients.known.borrow_mut().end_shown(place, shown.epoch, 0, told.high_watermark)
         }
         ErrorCode::None => clients.known.borrow_mut().end_shown(place, shown.epoch, least, told.high_watermark),
-        // A leader that does not know yet that it is replaced may lack what its successor has shown.
+        // A stale leader may not have records that its successor has already served.
         ErrorCode::OffsetOutOfRange if matches!(place.0, Topic::Short | Topic::Risky) || offset > least => {
             return Ok(None);
         }
         other if other.retriable() && other != ErrorCode::CorruptMessage => return Err(Lost),
-        other => panic!("{place:?} answers {other:?} at {offset}"),
+        other => panic!("{place:?} returned {other:?} at offset {offset}"),
     }
     let mut fetched = Fetched { next: offset, high_watermark: told.high_watermark, ..Fetched::default() };
     let mut aborted: BTreeSet<_> =
         told.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let bytes: Vec<u8> = told.records.iter().flat_map(Records::slices).flatten().copied().collect();
-    for batch in batches(&bytes).map(|batch| batch.expect("a whole batch")) {
-        assert!(batch.crc_ok() && batch.last_offset() < told.high_watermark, "{place:?} shows a wrong batch");
+    for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
+        assert!(batch.crc_ok() && batch.last_offset() < told.high_watermark, "{place:?} served a corrupt or uncommitted batch");
         assert!(
             batch.base_offset() <= fetched.next || place.0.is_compacted(),
             "{place:?} has a gap at {}",
@@ -372,21 +374,21 @@ async fn fetch(
     Ok(Some(fetched))
 }
 
-/// With their offsets.
+/// Decodes the records of a batch, with their offsets.
 pub(super) fn records_of(batch: &BatchView<'_>) -> Vec<(i64, Record)> {
     let (mut scratch, mut plain) = (Scratch::new(), Vec::new());
-    let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("a number"));
+    let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("keys and values have at least 8 bytes"));
     let records =
-        batch.records(&mut scratch, &mut plain, 1 << 20).expect("its records").map(|it| it.expect("a record"));
+        batch.records(&mut scratch, &mut plain, 1 << 20).expect("the batch decodes").map(|it| it.expect("the record decodes"));
     let at = |delta| batch.base_offset() + i64::from(delta);
-    records.map(|it| (at(it.offset_delta), (number(it.key.expect("a key")), it.value.map(number)))).collect()
+    records.map(|it| (at(it.offset_delta), (number(it.key.expect("every record has a key")), it.value.map(number)))).collect()
 }
 
 pub(super) async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
     list_offset(router, place, -2, 0).await
 }
 
-/// What holds for readers of committed records.
+/// Returns the last stable offset, which is the end for `read_committed` consumers.
 pub(super) async fn stable_end_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
     list_offset(router, place, -1, 1).await
 }
@@ -424,18 +426,18 @@ async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
     }
 }
 
-/// Whether that replica answers a Fetch without an error.
+/// Returns whether `replica` serves a Fetch without a retriable error.
 pub(super) async fn is_shown_by(clients: &Clients, router: &mut Router, place: Place, replica: i32) -> bool {
     fetch(clients, router, place, 0, Some(replica)).await.is_ok()
 }
 
-/// Reads all that is known so far from that replica, whether it leads or not.
+/// Reads and checks all known records from `replica`, whether it is the leader or a follower.
 pub(super) async fn read_replica(clients: Rc<Clients>, io: Io, replica: i32) {
     let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
     for place in clients.places() {
         let (mut offset, end) = (0, clients.known.borrow().end(place));
         while offset < end {
-            assert!(io.now() < deadline, "broker {replica} does not show {place:?} from {offset} on");
+            assert!(io.now() < deadline, "broker {replica} does not serve {place:?} from offset {offset}");
             let Ok(Some(fetched)) = fetch(&clients, &mut router, place, offset, Some(replica)).await else {
                 router.back_off().await;
                 continue;
@@ -465,7 +467,7 @@ pub(super) async fn elect_preferred(router: &mut Router) -> Result<(), Lost> {
         .map(drop)
 }
 
-/// Moves partitions and leaders, deletes records, and makes a topic anew.
+/// Reassigns partitions, elects leaders, deletes records and recreates a topic until the workload stops.
 async fn administrate(clients: Rc<Clients>, mut router: Router) {
     while !clients.stopping.get() {
         router.io.sleep(ms(router.chance.below(2_000))).await;
@@ -496,7 +498,7 @@ async fn administrate(clients: Rc<Clients>, mut router: Router) {
 }
 
 async fn delete_records(clients: &Clients, router: &mut Router, place: Place) -> Result<(), Lost> {
-    // All, or up to the middle of some batch.
+    // Delete everything, or up to an offset inside a batch.
     let offset = (clients.known.borrow().end(place) - router.chance.below(20) as i64).max(0);
     let offset = *router.chance.pick(&[-1, offset, offset]);
     delete_before(clients, router, place, offset).await
@@ -521,14 +523,15 @@ pub(super) async fn delete_before(
     (start >= 0).then_some(()).ok_or(Lost)
 }
 
-/// In peace: has the next replica of each partition lead, and judges all that it shows.
+/// Makes replica number `round` of each partition the leader and checks its full contents. Call after faults have
+/// stopped.
 pub(super) async fn sweep(clients: Rc<Clients>, io: Io, turn: u64) {
     let (mut router, deadline) = (clients.router(io.clone(), turn), io.now() + ms(90_000));
     let mut committed = Vec::new();
     for place in clients.places() {
         let (replica, start, found) = loop {
             router.back_off().await;
-            assert!(io.now() < deadline, "in peace {place:?} cannot be read to its end: {:?}", router.of(place));
+            assert!(io.now() < deadline, "{place:?} cannot be read to its end after faults have stopped: {:?}", router.of(place));
             if let Ok(read) = read_all(&clients, &mut router, place, turn as usize).await {
                 break read;
             }

@@ -1,4 +1,5 @@
-//! What happens to the machines of a cluster.
+//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, and full, lost or
+//! restored disks.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,9 +16,9 @@ pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
     clients: &'a Rc<Clients>,
     chance: Chance,
-    /// Whether a disk was lost: a second one could be the majority of the quorum.
+    /// Whether a disk has been lost. Losing a second one could destroy the quorum's majority.
     has_lost_disk: bool,
-    /// The broker of whose disk there is a copy.
+    /// The broker whose disk has been copied for a later restore.
     copied: Option<&'a Broker>,
     pub faults: u64,
     pub crashes: u64,
@@ -40,7 +41,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Faults begin with the founding.
+    /// Starts the clients and brokers. Faults are already active during bootstrap.
     pub(super) fn begin(&mut self) {
         let (io, clients) = (self.cluster.world.io(self.cluster.clients, 0), self.clients.clone());
         io.spawn(Class::Foreground, clients.start(io.clone()));
@@ -48,7 +49,7 @@ impl<'a> Nemesis<'a> {
         self.run_for(4_000);
     }
 
-    /// One fault, and some time.
+    /// Injects one random fault and lets the cluster run for a while.
     pub(super) fn strike(&mut self) {
         let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
         let (one, other) = (self.chance.pick(brokers), self.chance.pick(brokers));
@@ -59,18 +60,18 @@ impl<'a> Nemesis<'a> {
                 world.crash(one.broker, CrashKind::PowerLoss);
                 one.copy_disk();
                 (self.copied, self.crashes) = (Some(one), self.crashes + 1);
-                "crashes of one"
+                "single-broker crashes"
             }
             0..=4 => {
                 world.crash_after(one.broker, kind, soon);
                 self.crashes += 1;
-                "crashes of one"
+                "single-broker crashes"
             }
             5 => {
                 let running = brokers.iter().filter(|it| it.is_running());
                 running.for_each(|it| world.crash_after(it.broker, CrashKind::TotalPowerLoss, soon));
                 self.crashes += 1;
-                "power losses of all"
+                "cluster-wide power losses"
             }
             6 => {
                 world.stop(one.broker);
@@ -82,7 +83,7 @@ impl<'a> Nemesis<'a> {
             }
             9 | 10 if one.broker != other.broker => {
                 world.cut(one.broker, other.broker);
-                "cuts of one way"
+                "one-way partitions"
             }
             11 | 12 => {
                 for other in brokers.iter().filter(|other| other.broker != one.broker) {
@@ -100,7 +101,7 @@ impl<'a> Nemesis<'a> {
                 world.crash(copied.broker, CrashKind::Kill);
                 copied.go_back_to_copy();
                 (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
-                "older disks"
+                "restored disks"
             }
             _ => {
                 world.crash(one.broker, CrashKind::Kill);
@@ -109,7 +110,7 @@ impl<'a> Nemesis<'a> {
                 "lost disks"
             }
         };
-        tracing::info!(one = one.node_id, other = other.node_id, "the nemesis strikes: {name}");
+        tracing::info!(one = one.node_id, other = other.node_id, "injecting fault: {name}");
         *self.tally.entry(name).or_default() += 1;
         self.faults += 1;
         let longest = *self.chance.pick(&[100, 1_000, 4_000]);
@@ -121,7 +122,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Up to so many milliseconds.
+    /// Runs for 40 ms plus a random time below `max_ms`.
     fn run_for(&mut self, longest: u64) {
         self.cluster.world.run_for(ms(40 + self.chance.below(longest)));
     }
@@ -133,7 +134,7 @@ impl<'a> Nemesis<'a> {
 
     pub(super) fn start_all(&mut self) {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
-            // Whatever else ends a process, a start would meet again.
+            // Only disk errors may stop a broker. Any other cause would recur after a restart.
             let is_of_disk = |why: &&String| {
                 why.contains("os error")
                     || why.contains("disk")
@@ -148,7 +149,7 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Whether that comes within some seconds without faults of its own.
+    /// Heals the nemesis faults and returns whether all replicas are in sync within a few seconds.
     fn becomes_whole(&mut self) -> bool {
         self.mend();
         (0..10).any(|_| {
@@ -162,7 +163,7 @@ impl<'a> Nemesis<'a> {
         let (clients, count) = (self.clients.clone(), self.cluster.brokers().len() as i32);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let mut router = clients.router(io, 0);
-            // One that is cut off shows what was, and one that stands still does so late: all are asked again after it.
+            // An isolated broker returns stale metadata, and a paused one returns it late. So query all brokers twice.
             for broker in (1..=count).chain(1..=count) {
                 if router.refresh_from(broker).await.is_err() || !router.is_whole() {
                     return false;
@@ -172,12 +173,12 @@ impl<'a> Nemesis<'a> {
         })
     }
 
-    /// Disks and connections fail no more by themselves.
+    /// Disables the simulator's random disk and network faults.
     pub(super) fn calm_down(&self) {
         self.cluster.world.set_faults(Faults::none());
     }
 
-    /// Until the clients have all answers, and all replicas are in sync.
+    /// Stops faults and clients, then waits until all requests have completed and all replicas are in sync.
     pub(super) fn peace(&mut self) {
         self.calm_down();
         self.clients.stop();
@@ -185,10 +186,10 @@ impl<'a> Nemesis<'a> {
             self.cluster.world.crash_after(self.cluster.broker, CrashKind::Kill, ms(1));
             self.crashes += 1;
         }
-        // What has struck before may end a process some seconds later.
+        // An earlier fault can still stop a broker several seconds later.
         let (began, mut calm) = (self.cluster.world.now(), 0);
         while calm < 6 || !self.clients.have_stopped() || !self.is_whole() {
-            assert!(self.cluster.world.now().since(began) < ms(120_000), "peace does not come: {}", self.state());
+            assert!(self.cluster.world.now().since(began) < ms(120_000), "the cluster did not recover after faults stopped: {}", self.state());
             calm = if self.cluster.brokers().iter().all(Broker::is_running) { calm + 1 } else { 0 };
             self.mend();
             self.start_all();
@@ -204,10 +205,10 @@ impl<'a> Nemesis<'a> {
             router
                 .shown
                 .into_iter()
-                .map(|(name, it)| format!("{name:?} {} of {:?} {:?}", it.leader, it.isr, it.replicas))
+                .map(|(name, it)| format!("{name:?} leader {} ISR {:?} replicas {:?}", it.leader, it.isr, it.replicas))
                 .collect::<Vec<_>>()
         });
         let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
-        format!("{} clients run, ready are {ready:?}, {}", self.clients.running.get(), shown.join("; "))
+        format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), shown.join("; "))
     }
 }

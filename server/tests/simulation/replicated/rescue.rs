@@ -1,4 +1,5 @@
-//! An operator has one of three voters go on alone, and the other two come back at any time: before it, as a majority of their own.
+//! Disaster recovery: an operator runs `force-standalone` on one of three voters. The other two may return at any time,
+//! even first, when they form a majority of the old quorum.
 
 use engine::io::sim::CrashKind;
 use engine::node::claim_metadata;
@@ -10,18 +11,18 @@ use crate::chance::Chance;
 use crate::cluster::{Broker, DATA_DIR};
 use crate::seed::Outcome;
 
-/// As `corelog metadata force-standalone`, at a broker that does not run.
+/// Does what `corelog metadata force-standalone` does, on a stopped broker.
 fn force_standalone(broker: &Broker) {
     broker.world.start(broker.broker, 1, |_| std::future::pending::<()>());
     broker.world.block_on(broker.broker, |io| async move {
-        let (_locks, directory) = claim_metadata(&io, &[DATA_DIR.into()]).await.expect("it is stopped");
-        let survivor = Survivor::open(&io, &directory).await.expect("it is a voter");
-        survivor.force_standalone(&io).await.expect("its disk is sound");
+        let (_locks, directory) = claim_metadata(&io, &[DATA_DIR.into()]).await.expect("the broker is stopped");
+        let survivor = Survivor::open(&io, &directory).await.expect("the broker is a voter");
+        survivor.force_standalone(&io).await.expect("the disk is healthy");
     });
     broker.world.crash(broker.broker, CrashKind::PowerLoss);
 }
 
-/// All are in sync when they die, so that nothing that was acknowledged may be lost.
+/// Runs one seed. All replicas are in sync when the brokers crash, so no acknowledged record may be lost.
 pub(crate) fn live(seed: u64) -> Outcome {
     scenarios::with_three_of(seed, 3, &[Topic::Kept], |cluster, _, nemesis| {
         let (brokers, world, mut chance) = (cluster.brokers(), &cluster.world, Chance::new(seed, 1));
@@ -46,7 +47,7 @@ pub(crate) fn live(seed: u64) -> Outcome {
             let longest = *chance.pick(&[5, 100, 4_000]);
             world.run_for(ms(chance.below(longest)));
         }
-        // One that has given way is started again.
+        // Restart the brokers that exited in favour of the survivor.
         for _ in 0..3 {
             brokers.iter().filter(|broker| !broker.is_running()).for_each(|broker| start(broker, 1));
             world.run_for(ms(5_000));

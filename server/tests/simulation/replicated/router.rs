@@ -1,4 +1,4 @@
-//! A client's way to leaders, coordinators and the controller.
+//! Routes a client's requests to partition leaders, coordinators and the controller.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use super::ms;
 use crate::chance::Chance;
 use crate::connection::{Answer, Connection, Lost};
 
-/// A partition, as some broker has shown it.
+/// A partition's metadata as reported by one broker.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Shown {
     pub topic_id: Uuid,
@@ -29,9 +29,9 @@ pub(crate) struct Router {
     pub chance: Chance,
     addresses: Vec<SocketAddr>,
     connections: BTreeMap<i32, Connection>,
-    /// It may be old: a client believes whom it happens to ask.
+    /// Cached metadata by (topic, partition). It comes from an arbitrary broker and may be stale.
     pub(super) shown: BTreeMap<(String, i32), Shown>,
-    /// Whom it takes for the coordinator of its group.
+    /// Cached node id of the group coordinator.
     coordinator: Option<i32>,
 }
 
@@ -44,7 +44,7 @@ impl Router {
         self.chance.between(1, self.addresses.len() as u64) as i32
     }
 
-    /// Sends all of them at once, and gives their answers.
+    /// Pipelines `requests` to `broker` and returns the responses. Times out after 3 s.
     pub(super) async fn ask_all<'a, R: Request<'a>>(
         &mut self,
         broker: i32,
@@ -90,7 +90,7 @@ impl Router {
         self.ask(broker, request, version).await
     }
 
-    /// After something has gone wrong.
+    /// Sleeps briefly and refreshes the metadata. Call after an error.
     pub(super) async fn back_off(&mut self) {
         self.io.sleep(ms(self.chance.between(5, 120))).await;
         self.refresh().await.ok();
@@ -111,7 +111,7 @@ impl Router {
                 let shown =
                     Shown { topic_id: topic.topic_id, leader: it.leader_id, epoch: it.leader_epoch, replicas, isr };
                 self.shown
-                    .insert((topic.name.as_deref().expect("it has a name").to_owned(), it.partition_index), shown);
+                    .insert((topic.name.as_deref().expect("the topic has a name").to_owned(), it.partition_index), shown);
             }
         }
         Ok(())
@@ -121,12 +121,13 @@ impl Router {
         self.shown.get(&(topic.name().to_owned(), index)).cloned().ok_or(Lost)
     }
 
-    /// Whether all replicas are in sync; so no reassignment is under way.
+    /// Returns whether every partition has a leader and a full ISR, which implies that no reassignment is in progress.
     pub(super) fn is_whole(&self) -> bool {
         !self.shown.is_empty() && self.shown.values().all(|it| it.leader > 0 && it.isr.len() == it.replicas.len())
     }
 
-    /// Asks the coordinator of a group. It reads no errors, and so looks for that now and then.
+    /// Sends a request to the group's coordinator. Error codes are not inspected, so the coordinator is looked up again
+    /// at random intervals.
     pub(crate) async fn ask_coordinator<'a, R: Request<'a>>(
         &mut self,
         group: &str,
@@ -142,7 +143,7 @@ impl Router {
         Ok(answers.remove(0))
     }
 
-    /// Of a group (0) or a transactional id (1).
+    /// Finds the coordinator of a group (`key_type` 0) or of a transactional id (1).
     pub(super) async fn coordinator(&mut self, key_type: i8, key: &str) -> Result<i32, Lost> {
         let answer =
             self.ask_any(FindCoordinatorRequest { key: key.into(), key_type, ..Default::default() }, 3).await?;

@@ -1,4 +1,4 @@
-//! What chance does not reach, or what no judge of a seed would see.
+//! Scripted cluster scenarios for cases that random seeds do not reach or that their checkers would not detect.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,13 +26,13 @@ use crate::seed::Outcome;
 
 const KEPT: Place = (Topic::Kept, 0);
 
-/// Three brokers with three replicas of those topics, two of which have to be in sync, under load. Nothing fails by itself, and
-/// nobody moves partitions.
+/// Runs `test` on three brokers under load, with replication factor 3 and `min.insync.replicas=2`. There are no random
+/// faults and no reassignments.
 fn with_three(controllers: usize, topics: &[Topic], test: impl FnOnce(&Cluster, &Rc<Clients>, &mut Nemesis<'_>)) {
     with_three_of(1, controllers, topics, test);
 }
 
-/// The same, of any seed.
+/// Like `with_three`, with a given seed.
 pub(super) fn with_three_of(
     seed: u64,
     controllers: usize,
@@ -42,7 +42,8 @@ pub(super) fn with_three_of(
     live(seed, controllers, topics, |_, clients| clients.min_insync.set(2), test)
 }
 
-/// Without load, and with memory for compaction. The first broker is the only controller, and one replica in sync is enough.
+/// Runs `test` on three idle brokers with enough memory for compaction. Broker 1 is the only controller, and
+/// `min.insync.replicas` is 1.
 pub(super) fn with_three_idle(
     seed: u64,
     topic: Topic,
@@ -56,7 +57,7 @@ pub(super) fn with_three_idle(
     live(seed, 1, &[topic], prepare, test)
 }
 
-/// With brokers and clients as `prepare` leaves them.
+/// Starts three brokers and the clients as configured by `prepare`, runs `test`, then checks every replica.
 pub(super) fn live(
     seed: u64,
     controllers: usize,
@@ -84,7 +85,7 @@ pub(super) fn live(
 fn a_leader_whose_disk_is_full_hands_over() {
     with_three(3, &[Topic::Kept], |cluster, clients, nemesis| {
         let end = || clients.known.borrow().end(KEPT);
-        // One of them is the preferred leader.
+        // Try every broker, so that the preferred leader is covered.
         for broker in cluster.brokers() {
             broker.fill_disks(None, 0);
             cluster.world.run_for(ms(8_000));
@@ -98,7 +99,8 @@ fn a_leader_whose_disk_is_full_hands_over() {
 
 #[test]
 fn a_coordinator_whose_disk_is_full_hands_over() {
-    // Each record has the id: they soon take the memory that is kept for such on a full disk.
+    // Every coordinator record contains the id, so a long one quickly fills the memory reserved for internal records on
+    // a full disk.
     let id = "long".repeat(8_000);
     let prepare = |cluster: &Cluster, clients: &Clients| {
         cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
@@ -118,15 +120,15 @@ fn a_coordinator_whose_disk_is_full_hands_over() {
                 None
             })
         };
-        let first = record_unless_at(-1).expect("all is well");
-        let full = cluster.brokers().iter().find(|it| it.node_id == first).expect("it is one of them");
+        let first = record_unless_at(-1).expect("InitProducerId succeeds without faults");
+        let full = cluster.brokers().iter().find(|it| it.node_id == first).expect("the coordinator is one of the brokers");
         full.fill_disks(None, 0);
         assert!(record_unless_at(first).is_some(), "{}", nemesis.state());
         full.give_room();
     });
 }
 
-/// Gives the coordinator that has recorded it.
+/// Sends InitProducerId and returns the coordinator's node id on success.
 async fn init_producer_id(router: &mut Router, id: &str) -> Option<i32> {
     let coordinator = router.coordinator(1, id).await.ok()?;
     let request = InitProducerIdRequest {
@@ -148,13 +150,14 @@ fn a_broker_whose_disk_hangs_sends_clients_elsewhere_once_others_lead() {
                 router.refresh_from(asked).await.and_then(|()| router.of(KEPT)).ok().map(|shown| shown.leader)
             })
         };
-        let leader = leader_by(1).expect("all is well");
-        let hung = cluster.brokers().iter().find(|it| it.node_id == leader).expect("it is one of them");
+        let leader = leader_by(1).expect("Metadata succeeds without faults");
+        let hung = cluster.brokers().iter().find(|it| it.node_id == leader).expect("the leader is one of the brokers");
         let is_ready = || hung.stats().iter().all(|core| core.is_unready.get() == 0);
         cluster.world.hang_disks(hung.broker, ms(20_000));
         cluster.world.run_for(ms(12_000));
         assert!(!is_ready(), "{}", nemesis.state());
-        // Connections are dealt out to its cores, and the one that has led knows.
+        // Try several connections: they are spread over the cores, and the core that led the partition knows of the
+        // hang.
         assert!((0..6).any(|_| leader_by(leader).is_none()), "{}", nemesis.state());
         cluster.world.run_for(ms(12_000));
         assert!(is_ready() && (0..6).all(|_| leader_by(leader).is_some()), "{}", nemesis.state());
@@ -163,7 +166,8 @@ fn a_broker_whose_disk_hangs_sends_clients_elsewhere_once_others_lead() {
 
 #[test]
 fn groups_commit_while_all_disks_are_full() {
-    // Producers leave a fiftieth of a disk. It is small from the start: room that is dealt out is not taken back.
+    // Producers must leave 2% of a disk free. Make the disk small from the start, because space already granted is not
+    // taken back.
     let prepare = |cluster: &Cluster, clients: &Clients| {
         clients.min_insync.set(2);
         for broker in cluster.brokers() {
@@ -178,7 +182,7 @@ fn groups_commit_while_all_disks_are_full() {
         let progress = || (clients.known.borrow().end(KEPT), clients.members.groups.borrow().counts().0);
         let (end, commits) = progress();
         assert!(cluster.world.run_until(ms(20_000), || progress().1 > commits + 20), "{}", nemesis.state());
-        assert_eq!(progress().0, end, "producers are refused");
+        assert_eq!(progress().0, end, "produce requests are rejected");
     });
 }
 
@@ -190,7 +194,7 @@ fn a_leader_that_starts_with_too_few_in_sync_knows_what_was_committed() {
         cluster.world.run_for(ms(5_000));
         let committed = clients.known.borrow().end(place);
         cluster.world.stop(cluster.broker);
-        assert!(cluster.world.run_until(ms(30_000), || !cluster.is_running()), "it does not stop");
+        assert!(cluster.world.run_until(ms(30_000), || !cluster.is_running()), "the broker did not stop");
         cluster.start(2, false);
         cluster.world.run_for(ms(10_000));
         assert_eq!(clients.known.borrow().end(place), committed, "nothing is committed any more");
@@ -201,17 +205,17 @@ fn a_leader_that_starts_with_too_few_in_sync_knows_what_was_committed() {
             load::delete_before(&clients, &mut router, place, committed).await.ok();
             load::start_of(&mut router, place).await.ok()
         });
-        assert!(start >= Some(committed), "it begins at {start:?}, and not at {committed}: {}", nemesis.state());
+        assert!(start >= Some(committed), "the log starts at {start:?}, expected {committed}: {}", nemesis.state());
     });
 }
 
 #[test]
 fn a_copy_of_a_running_brokers_disk_has_no_seat() {
     with_three(3, &[Topic::Kept], |cluster, _, _| {
-        let [copied, voter, _] = cluster.brokers() else { unreachable!("there are three") };
+        let [copied, voter, _] = cluster.brokers() else { unreachable!("the cluster has three brokers") };
         copied.copy_disk();
         cluster.world.run_for(ms(70_000));
-        // All keep their seats, and whoever returns first leads.
+        // All replicas stay electable, so the first to return becomes leader.
         cluster.brokers().iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
         copied.go_back_to_copy();
         [copied, voter].into_iter().for_each(|broker| broker.start(1, false));
@@ -219,12 +223,12 @@ fn a_copy_of_a_running_brokers_disk_has_no_seat() {
     });
 }
 
-/// Others have taken its place, so that what it knows of groups and transactions is old. Java's producer ends for good if it is told
-/// by that that there is nothing to commit.
+/// Checks that a coordinator replaced during a pause does not respond from its stale state. The Java producer fails
+/// permanently if it is wrongly told that there is no transaction to commit.
 pub(crate) fn wake_a_coordinator() {
     async fn ask(router: &mut Router, coordinator: i32) -> ErrorCode {
         let request = OffsetFetchRequest { group_id: "idle".into(), topics: None, ..Default::default() };
-        let answer = router.ask(coordinator, request, 7).await.expect("it answers");
+        let answer = router.ask(coordinator, request, 7).await.expect("the broker responds");
         error(answer.message::<OffsetFetchResponse<'_>>().error_code)
     }
     with_three(3, &[Topic::Kept], |cluster, clients, _| {
@@ -241,9 +245,9 @@ pub(crate) fn wake_a_coordinator() {
                     router.back_off().await;
                 }
             });
-            let paused = cluster.brokers().iter().find(|it| it.node_id == coordinator).expect("it is one of them");
+            let paused = cluster.brokers().iter().find(|it| it.node_id == coordinator).expect("the coordinator is one of the brokers");
             cluster.world.pause(paused.broker, ms(6_000));
-            // Keep-alives wait in its sockets, and the news is late.
+            // Let keep-alives queue up in the paused broker's sockets, but delay the metadata that deposes it.
             cluster.world.run_for(ms(1_000));
             let others = cluster.brokers().iter().filter(|it| it.node_id != coordinator);
             others.for_each(|other| cluster.world.cut(other.broker, paused.broker));
@@ -262,7 +266,8 @@ fn a_coordinator_that_wakes_does_not_answer_by_what_it_knew() {
     wake_a_coordinator();
 }
 
-/// Within its lease a coordinator cannot know whether another has begun a transaction since.
+/// Checks that an isolated coordinator does not return INVALID_TXN_STATE. Even within its lease, it cannot know whether
+/// another coordinator has begun a transaction.
 pub(crate) fn commit_nothing_at_a_coordinator_that_is_cut_off() {
     with_three(3, &[Topic::Kept], |cluster, clients, _| {
         let clients = clients.clone();
@@ -275,7 +280,7 @@ pub(crate) fn commit_nothing_at_a_coordinator_that_is_cut_off() {
         let (own, others): (Vec<_>, Vec<_>) = cluster.brokers().iter().partition(|it| it.node_id == coordinator);
         others.iter().for_each(|other| cluster.world.cut(own[0].broker, other.broker));
         let told = cluster.world.block_on(cluster.clients, move |_| async move { writer.end(true).await.ok() });
-        assert_ne!(told, Some(ErrorCode::InvalidTxnState), "it ends a producer unconfirmed");
+        assert_ne!(told, Some(ErrorCode::InvalidTxnState), "the coordinator reported a fatal producer error without confirming its leadership");
     });
 }
 
@@ -297,30 +302,30 @@ fn a_node_that_lags_makes_no_change_by_old_acls() {
         clients.stop();
     };
     live(1, 1, &[Topic::Kept], guard, |cluster, _, _| {
-        let [controller, _, lagging] = cluster.brokers() else { unreachable!("there are three") };
+        let [controller, _, lagging] = cluster.brokers() else { unreachable!("the cluster has three brokers") };
         let (world, addresses) = (&cluster.world, [controller.address, lagging.address]);
         world.cut(controller.broker, lagging.broker);
         let code = Rc::new(Cell::new(None));
         let told = code.clone();
         world.block_on(cluster.clients, move |io| async move {
-            let mut admin = Connection::open(&io, addresses[0], 0).await.expect("it is up");
+            let mut admin = Connection::open(&io, addresses[0], 0).await.expect("the controller accepts connections");
             let (resource, rule) =
                 ((ResourceType::Topic, PatternType::Literal, "kept-from"), ("*", Operation::All, Permission::Deny));
-            change_acl(&mut admin, resource, rule, true).await.expect("the ACL is made");
-            let mut denied = Connection::open(&io, addresses[1], 0).await.expect("it is up");
+            change_acl(&mut admin, resource, rule, true).await.expect("the ACL is created");
+            let mut denied = Connection::open(&io, addresses[1], 0).await.expect("the lagging broker accepts connections");
             io.spawn(Class::Foreground, async move {
                 let request = DeleteTopicsRequest {
                     topic_names: vec!["kept-from".into()],
                     timeout_ms: 5_000,
                     ..Default::default()
                 };
-                let answer = denied.ask(&request, 5).await.expect("it is answered");
+                let answer = denied.ask(&request, 5).await.expect("the broker responds");
                 told.set(Some(error(answer.message::<DeleteTopicsResponse<'_>>().responses[0].error_code)));
             });
         });
         world.run_for(ms(200));
         world.heal();
         assert!(world.run_until(ms(10_000), || code.get().is_some()));
-        assert_eq!(code.get(), Some(ErrorCode::TopicAuthorizationFailed), "the controller was asked");
+        assert_eq!(code.get(), Some(ErrorCode::TopicAuthorizationFailed), "the request is authorized against the controller's current ACLs");
     });
 }

@@ -1,4 +1,4 @@
-//! A client that does what a scenario says, one step after another.
+//! A blocking client for scripted cluster scenarios.
 
 use std::rc::Rc;
 
@@ -24,13 +24,13 @@ pub(super) struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Until it succeeds.
+    /// Retries `act` until it succeeds. Panics after 60 s of virtual time.
     pub(super) fn insist(&self, act: impl AsyncFn(&Clients, &mut Router, Place) -> Result<(), Lost> + 'static) {
         let (clients, place) = (self.clients.clone(), self.place);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
             while act(&clients, &mut router, place).await.is_err() {
-                assert!(io.now() < deadline, "in vain: {:?}", router.of(place));
+                assert!(io.now() < deadline, "retries timed out: {:?}", router.of(place));
                 router.back_off().await;
             }
         });
@@ -43,7 +43,7 @@ impl Client<'_> {
         });
     }
 
-    /// Until the first of them leads, and so many are in sync.
+    /// Reassigns the partition and waits until the first of `replicas` leads and the ISR has `in_sync` members.
     pub(super) fn move_to(&self, replicas: &'static [i32], in_sync: usize) {
         self.insist(async move |_, router, place| {
             let shown = router.of(place)?;
@@ -67,7 +67,7 @@ impl Client<'_> {
         });
     }
 
-    /// Asks for these replicas, and that the first lead if it can. Nothing is waited for.
+    /// Requests a reassignment and a preferred leader election without waiting for them to finish.
     pub(super) fn wish(&self, replicas: Vec<i32>) {
         self.insist(async move |_, router, place| {
             load::reassign(router, place, Some(replicas.clone())).await?;
@@ -75,7 +75,7 @@ impl Client<'_> {
         });
     }
 
-    /// Whether the controller's node shows one that runs.
+    /// Returns whether the controller node reports a leader that is running.
     pub(super) fn has_leader(&self) -> bool {
         let (clients, place) = (self.clients.clone(), self.place);
         let leader = self.cluster.world.block_on(self.cluster.clients, move |io| async move {

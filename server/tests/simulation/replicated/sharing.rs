@@ -1,6 +1,6 @@
-//! Members of a share group, while the leaders of its partitions and its two coordinators move.
+//! Members of a share group, running while its partition leaders and both coordinators move.
 //!
-//! Each record is given to somebody, and to nobody any more once its acceptance was answered.
+//! Every record must be delivered at least once, and never again after the broker has confirmed its acceptance.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,13 +29,13 @@ const GROUP: &str = "share";
 const GROUP_RESOURCE: i8 = 32;
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
-/// For so long a leader may not know that it is replaced, and give out what its successor has taken for done: a lease and a beat.
+/// How long a deposed leader may still deliver records accepted at its successor: one lease plus one heartbeat.
 const DEPOSED_MS: u64 = 2_500;
 
-/// What has become of the records that were given out.
+/// The state of every delivered record.
 #[derive(Default)]
 pub(super) struct Given {
-    /// With the broker that has answered its acceptance, and when.
+    /// For each (partition, offset): the broker that confirmed its acceptance and when, or `None` if not yet accepted.
     records: BTreeMap<(Place, i64), Option<(i32, Instant)>>,
     pub accepted: u64,
 }
@@ -46,7 +46,8 @@ impl Given {
             let may_not_know = asked < if by == broker { at } else { at + ms(DEPOSED_MS) };
             assert!(
                 may_not_know,
-                "broker {broker} gives {offset} of {place:?} again, which {by} has taken as accepted"
+                "broker {broker} redelivered offset {offset} of {place:?} after broker {by} confirmed its \
+                 acceptance"
             );
         }
     }
@@ -56,7 +57,7 @@ impl Given {
     }
 }
 
-/// Has there be share groups, and this one begin with the first record.
+/// Enables share groups and configures the group to start at the earliest offset.
 pub(super) async fn prepare(router: &mut Router) -> Result<(), Lost> {
     let feature = FeatureUpdateKey {
         feature: "share.version".into(),
@@ -76,7 +77,7 @@ pub(super) async fn prepare(router: &mut Router) -> Result<(), Lost> {
     (answer.message::<IncrementalAlterConfigsResponse<'_>>().responses[0].error_code == 0).then_some(()).ok_or(Lost)
 }
 
-/// Reads one partition, whichever it is assigned; in the end until all of it has been given out.
+/// Consumes one partition, regardless of the assignment, until the workload stops and every record has been delivered.
 pub(super) async fn take_part(clients: Rc<Clients>, router: Router, index: i32, number: u8) {
     let (id, place) = (Uuid([number + 1; 16]).to_string(), (Topic::Kept, index));
     let mut member = Member { clients: clients.clone(), router, id, place, epoch: 0, session: 0 };
@@ -94,7 +95,7 @@ struct Member {
     id: String,
     place: Place,
     epoch: i32,
-    /// The epoch of its share session.
+    /// The share session epoch.
     session: i32,
 }
 
@@ -105,7 +106,7 @@ impl Member {
         }
         let runs = self.fetch().await?;
         self.clients.pause(&mut self.router).await;
-        // Else their locks run out.
+        // Occasionally skip the acknowledgement, so that the record locks expire.
         if !runs.is_empty() && !self.router.chance.one_in(20) {
             self.acknowledge(&runs).await?;
         }
@@ -131,7 +132,7 @@ impl Member {
         (told.error_code == 0).then_some(()).ok_or(Lost)
     }
 
-    /// The first and last offset of each run that it is given.
+    /// Sends ShareFetch and returns the (first, last) offsets of each acquired range.
     async fn fetch(&mut self) -> Result<Vec<(i64, i64)>, Lost> {
         let (shown, asked) = (self.router.of(self.place)?, self.router.io.now());
         let partitions = vec![FetchPartition { partition_index: self.place.1, ..Default::default() }];
@@ -155,7 +156,7 @@ impl Member {
         let runs: Vec<_> =
             parts().flat_map(|it| &it.acquired_records).map(|it| (it.first_offset, it.last_offset)).collect();
         let bytes: Vec<u8> = parts().flat_map(|it| it.records.slices()).flatten().copied().collect();
-        let records: BTreeMap<_, _> = batches(&bytes).flat_map(|it| records_of(&it.expect("a whole batch"))).collect();
+        let records: BTreeMap<_, _> = batches(&bytes).flat_map(|it| records_of(&it.expect("the batch is complete"))).collect();
         for offset in runs.iter().flat_map(|(first, last)| *first..=*last) {
             self.clients.known.borrow_mut().is_at(self.place, offset, records[&offset]);
             self.clients.given.borrow_mut().note(self.place, offset, shown.leader, asked);

@@ -1,4 +1,4 @@
-//! An operator who changes the voters of the quorum, whatever else goes on.
+//! An operator who changes the quorum's voters while faults are active.
 
 use std::rc::Rc;
 
@@ -14,19 +14,19 @@ use super::ms;
 use super::router::Router;
 use crate::connection::Lost;
 
-/// Gives nodes a vote, also in the place of a disk that was lost. Unless disks may be lost, it takes votes away too, down to one.
+/// Adds voters and replaces those whose disk was lost. In seeds without disk loss, also removes voters, down to one.
 pub(super) async fn change(clients: Rc<Clients>, mut router: Router) {
     while !clients.stopping.get() {
         router.io.sleep(ms(router.chance.below(4_000))).await;
         let told = change_one(&mut router, !clients.loses_disks).await.ok();
-        tracing::debug!(?told, "a change of voters");
+        tracing::debug!(?told, "voter change");
         if told == Some(0) {
             clients.voter_changes.update(|changes| changes + 1);
         }
     }
 }
 
-/// Gives the error's code.
+/// Adds or removes one random voter and returns the response's error code.
 async fn change_one(router: &mut Router, takes_votes: bool) -> Result<i16, Lost> {
     let topics =
         vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions: vec![RequestPartitionData::default()] }];

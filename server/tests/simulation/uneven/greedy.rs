@@ -1,6 +1,5 @@
-//! Clients of which the broker would have to remember more than it has memory for, or whose wishes take long: producers
-//! without number, fetch sessions over topics that there are not, members that no record holds, large topics that go.
-//! Each wishes for what a client may wish for.
+//! Clients whose valid requests need too much memory or time: endless new producer ids, fetch sessions on nonexistent
+//! topics, oversized group members, and deletions of large topics.
 
 use std::rc::Rc;
 
@@ -16,19 +15,19 @@ use crate::alone::Alone;
 use crate::caller::{Caller, Step};
 use crate::chance::Chance;
 
-/// Larger than a record of a group may be.
+/// A subscription size that exceeds the limit for a group's record.
 const FAT: usize = 1_200_000;
-/// Producers of a core that has the least memory, and some more.
+/// Slightly more producers than a core with the smallest memory budget can track.
 const PRODUCERS: u64 = 12_000;
-/// Partitions that one session names: a core that has the least memory keeps two such.
+/// Partitions per fetch session. A core with the smallest memory budget holds two such sessions.
 const SESSION: i32 = 900;
 
-/// Each batch is of a producer that was never seen before.
+/// Produces every batch under a new producer id.
 pub(super) async fn produce_as_many(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let topics = swarm.topics();
-    let idle = topics.iter().find(|topic| topic.name == "idle").expect("it was made first");
+    let idle = topics.iter().find(|topic| topic.name == "idle").expect("the idle topic exists");
     let mut caller = Caller::new(&io, swarm.address);
-    // Far above those that the broker gives out.
+    // Far above the ids that the broker allocates.
     let mut producer = (1 << 40) + (chance.below(1 << 20) as i64) * (1 << 20);
     for _ in 0..PRODUCERS / idle.partitions as u64 {
         if swarm.stopping.get() {
@@ -47,7 +46,7 @@ pub(super) async fn produce_as_many(swarm: Rc<Swarm>, io: Io, mut chance: Chance
     }
 }
 
-/// Opens sessions and does not use them.
+/// Opens fetch sessions and never uses them.
 pub(super) async fn open_sessions(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     for _ in 0..chance.between(1, 16) {
@@ -63,7 +62,7 @@ pub(super) async fn open_sessions(swarm: Rc<Swarm>, io: Io, mut chance: Chance) 
     }
 }
 
-/// Wants to be a member with more than a record of its coordinator holds.
+/// Repeatedly tries to join a group with a subscription too large for a coordinator record.
 pub(super) async fn join_fat(swarm: Rc<Swarm>, io: Io, _: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     while !swarm.stopping.get() {
@@ -72,7 +71,7 @@ pub(super) async fn join_fat(swarm: Rc<Swarm>, io: Io, _: Chance) {
     }
 }
 
-/// Makes a topic of several segments, which takes long to unlink, and deletes it.
+/// Creates and deletes a topic whose segments are slow to unlink.
 pub(super) async fn make_and_delete(swarm: Rc<Swarm>, io: Io, _: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     caller.act(&swarm.known, Step::Create("large", 6, STILL)).await;

@@ -1,5 +1,5 @@
-//! Clients that coordinators remember: members of groups and transactional producers, and who makes small topics. Nobody
-//! else may cost them their answers.
+//! Well-behaved clients with state on the broker: group members, transactional producers and an admin that creates
+//! small topics. Abusive clients must not disrupt them.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::alone::Alone;
 use crate::caller::{Caller, Step};
 use crate::chance::Chance;
 
-/// A member of a group of its own, which is told so by each heartbeat.
+/// Runs the only member of a group and checks that every heartbeat succeeds promptly.
 pub(super) async fn take_part(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     let member = Alone::join(&mut caller, &format!("group-{}", chance.below(1 << 20))).await;
@@ -20,7 +20,7 @@ pub(super) async fn take_part(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
         let began = io.now();
         match member.beat(&mut caller).await {
             Some(ErrorCode::None) => swarm.note("a Heartbeat", io.now().since(began)),
-            Some(other) => swarm.late.borrow_mut().push(format!("a member is told {other:?}")),
+            Some(other) => swarm.late.borrow_mut().push(format!("Heartbeat returned {other:?}")),
             None => {}
         }
         io.sleep(Duration::from_millis(chance.log_below(6))).await;
@@ -28,7 +28,7 @@ pub(super) async fn take_part(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     member.leave(&mut caller).await;
 }
 
-/// One transaction after another.
+/// Runs transactions and offset commits until the load phase ends.
 pub(super) async fn transact(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     while !swarm.stopping.get() {
@@ -38,7 +38,7 @@ pub(super) async fn transact(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     }
 }
 
-/// Makes a small topic and deletes it, again and again.
+/// Repeatedly creates and deletes a small topic and measures the latency.
 pub(super) async fn change_topics(swarm: Rc<Swarm>, io: Io, mut chance: Chance) {
     let mut caller = Caller::new(&io, swarm.address);
     while !swarm.stopping.get() {
@@ -46,7 +46,7 @@ pub(super) async fn change_topics(swarm: Rc<Swarm>, io: Io, mut chance: Chance) 
             let began = io.now();
             caller.act(&swarm.known, step).await;
             if !swarm.was_full.get() {
-                swarm.note("a small change of topics", io.now().since(began));
+                swarm.note("creating or deleting a small topic", io.now().since(began));
             }
         }
         io.sleep(Duration::from_millis(chance.log_below(9))).await;

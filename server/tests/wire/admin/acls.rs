@@ -1,4 +1,4 @@
-//! ACLs are obeyed, by every handler and for every resource.
+//! Tests that every handler enforces ACLs for every resource type.
 
 use std::time::Duration;
 
@@ -79,25 +79,25 @@ fn acls_are_obeyed_by_every_handler() {
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
         assert_eq!(client.ask(&request, 1).await.responses[0].error_code, denied);
 
-        // By name it is refused, without its id; among all topics it is not seen; by id it has no name.
+        // Requested by name, the topic is denied and its id is withheld. A listing of all topics omits it.
         let by_name = MetadataRequestTopic { name: Some("secret".into()), ..Default::default() };
         let by_name = MetadataRequest { topics: Some(vec![by_name]), ..Default::default() };
         let shown = client.ask(&by_name, 12).await;
         assert_eq!((shown.topics[0].error_code, shown.topics[0].topic_id.is_zero()), (denied, true));
         let all = MetadataRequest { topics: None, ..Default::default() };
         let all = client.ask(&all, 12).await;
-        let names: Vec<_> = all.topics.iter().map(|topic| topic.name.as_deref().expect("a name")).collect();
+        let names: Vec<_> = all.topics.iter().map(|topic| topic.name.as_deref().expect("the topic has a name")).collect();
         assert_eq!(names, ["free", "readable"]);
         let page = DescribeTopicPartitionsRequest { response_partition_limit: 10, ..Default::default() };
         let paged = client.ask(&page, 0).await;
         assert_eq!(paged.topics.len(), 2);
         let readable =
-            paged.topics.iter().find(|topic| topic.name.as_deref() == Some("readable")).expect("it is there");
-        assert_eq!(readable.topic_authorized_operations, 1 << 3 | 1 << 8, "to read is to describe");
+            paged.topics.iter().find(|topic| topic.name.as_deref() == Some("readable")).expect("the readable topic is listed");
+        assert_eq!(readable.topic_authorized_operations, 1 << 3 | 1 << 8, "Read implies Describe");
         let topics = vec![TopicRequest { name: "readable".into() }];
         let cursor = Some(RequestCursor { topic_name: "other".into(), partition_index: 0 });
         let paged = client.ask(&DescribeTopicPartitionsRequest { topics, cursor, ..page }, 0).await;
-        assert_eq!(paged.topics[0].error_code, E::InvalidRequest.code(), "the cursor is in no topic that is asked for");
+        assert_eq!(paged.topics[0].error_code, E::InvalidRequest.code(), "the cursor's topic is not among the requested topics");
 
         let cluster_denied = E::ClusterAuthorizationFailed.code();
         let created = client.ask(&CreateAclsRequest { creations: vec![acl(2, "x", "User:x", 2, 3)] }, 3).await;
@@ -116,7 +116,7 @@ fn acls_are_obeyed_by_every_handler() {
         assert_eq!(client.ask(&ListConfigResourcesRequest::default(), 1).await.error_code, cluster_denied);
         let id =
             InitProducerIdRequest { transactional_id: None, producer_id: -1, producer_epoch: -1, ..Default::default() };
-        assert_eq!(client.ask(&id, 4).await.error_code, 0, "there may be topics that no ACL names");
+        assert_eq!(client.ask(&id, 4).await.error_code, 0, "allowed because topics without an ACL may be writable");
     });
 }
 
@@ -213,7 +213,7 @@ fn an_expression_subscribes_to_no_topic_that_its_member_may_not_see() {
         for name in ["free", "secret"] {
             client.ask(&topic(name, 1), 7).await;
         }
-        // To read is to see, for alice.
+        // Read implies Describe, but only for alice.
         client.ask(&CreateAclsRequest { creations: vec![acl(2, "secret", "User:alice", 3, 3)] }, 3).await;
         let find = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
         client.ask(&find, 4).await;
@@ -230,10 +230,10 @@ fn an_expression_subscribes_to_no_topic_that_its_member_may_not_see() {
             io.sleep(Duration::from_millis(50)).await;
             joined = client.ask(&live, 1).await;
         }
-        let topics = joined.assignment.expect("who joins is told").topic_partitions;
+        let topics = joined.assignment.expect("the join response has an assignment").topic_partitions;
         assert_eq!((joined.error_code, topics.len()), (0, 1));
 
-        // What it may see from now on it gets when the expression is looked up again.
+        // Newly authorized topics are assigned when the regex is next resolved.
         let all = DeleteAclsFilter {
             resource_type_filter: 1,
             resource_name_filter: None,

@@ -1,4 +1,4 @@
-//! What a cluster of one says of itself, its features, and what of it survives a loss of power.
+//! Tests of cluster-level admin APIs on a single node: descriptions, feature levels and durability across power loss.
 
 use engine::protocol::messages::add_raft_voter::AddRaftVoterRequest;
 use engine::protocol::messages::alter_partition_reassignments::{
@@ -157,7 +157,7 @@ fn features_are_only_moved_where_this_build_can_go() {
     });
 }
 
-/// What `kafka-features` sends for a release.
+/// Builds the request that `kafka-features` sends for a release version.
 fn release(features: &[(&'static str, i16)], upgrade_type: i8) -> UpdateFeaturesRequest<'static> {
     let update = |(name, max_version_level): &(&'static str, i16)| FeatureUpdateKey {
         feature: (*name).into(),
@@ -192,7 +192,7 @@ fn a_release_is_what_tools_take_it_for() {
         ];
         let of_4_0 = [("group.version", 1), ("kraft.version", 1), ("metadata.version", 25), ("transaction.version", 2)];
         assert_eq!(client.ask(&release(&of_4_1, 1), 2).await.error_code, 0);
-        // That is no upgrade; as a downgrade nothing is lost by it.
+        // Going to 4.0 is rejected as an upgrade but accepted as a safe downgrade.
         let refused = client.ask(&release(&of_4_0, 1), 2).await;
         assert_eq!(refused.error_code, E::InvalidUpdateVersion.code());
         let why = "The update failed for all features since the following feature had an error: Invalid update version \
@@ -261,7 +261,7 @@ fn what_was_set_survives_a_loss_of_power() {
         assert_eq!(acls.resources.len(), 1);
         assert_eq!((&*acls.resources[0].resource_name, &*acls.resources[0].acls[0].principal), ("t", "User:bob"));
         let quotas = client.ask(&DescribeClientQuotasRequest::default(), 1).await;
-        let entry = &quotas.entries.expect("entries")[0];
+        let entry = &quotas.entries.expect("the response has quota entries")[0];
         assert_eq!((entry.entity[0].entity_name.as_deref(), entry.values[0].value), (Some("alice"), 1024.0));
         let users = client.ask(&DescribeUserScramCredentialsRequest { users: None }, 0).await;
         let info = &users.results[0].credential_infos[0];
@@ -270,7 +270,7 @@ fn what_was_set_survives_a_loss_of_power() {
             DescribeConfigsResource { resource_type: 32, resource_name: "g848".into(), configuration_keys: None };
         let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
         let configs = &client.ask(&request, 4).await.results[0].configs;
-        let timeout = configs.iter().find(|config| config.name == "consumer.session.timeout.ms").expect("the config");
+        let timeout = configs.iter().find(|config| config.name == "consumer.session.timeout.ms").expect("the config is listed");
         assert_eq!((timeout.value.as_deref(), timeout.config_source), (Some("50000"), 8));
     });
 }

@@ -1,4 +1,4 @@
-//! Which values of configs are taken, as Apache Kafka 4.1.0 answers the same requests.
+//! Tests of config value validation, compared with the responses of Apache Kafka 4.1.0.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ use crate::bench::{Bench, Client};
 const ALL: (i8, &str) = (4, "");
 const ONE: (i8, &str) = (4, "1");
 
-/// Changes one config by an operation of IncrementalAlterConfigs; what is answered.
+/// Applies one IncrementalAlterConfigs operation and returns the error code and message.
 async fn change(
     client: &mut Client,
     (kind, resource): (i8, &str),
@@ -92,7 +92,7 @@ fn who_is_meant_by_a_subscription_to_metrics_is_said_by_what_clients_say() {
     Bench::new(67, &[]).ask(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let invalid = E::InvalidConfig.code();
-        // What Kafka 4.1.0 answers.
+        // The expected codes are those of Kafka 4.1.0.
         for (value, error) in [
             ("client_id=a=b", invalid),
             ("client_id=", invalid),
@@ -119,10 +119,10 @@ const OF_PRINCIPALS: &str = "org.apache.kafka.common.security.authenticator.Defa
 fn brokers_take_while_they_run_what_kafkas_take() {
     Bench::new(69, &[]).ask(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        // What one broker answers, and what all of them.
+        // Expected error text at broker level and at cluster level; empty means accepted.
         for (name, value, of_one, of_all) in [
             ("listener.name.plaintext.max.connections", "10", "", ""),
-            // Kafka takes it, and then nobody can take it back.
+            // Kafka accepts 0, after which no client can connect to undo it.
             ("listener.name.plaintext.max.connections", "0", "at least 1", "at least 1"),
             ("max.connections", "0", "at least 1", "at least 1"),
             ("listener.name.plaintext.max.connections", "x", "Not a number of type INT", "Not a number of type INT"),
@@ -207,10 +207,10 @@ fn a_listeners_own_bound_of_connections_acts() {
             answered.set(true);
         });
         io.sleep(Duration::from_secs(5)).await;
-        assert!(!is_answered.get(), "there is no room for a third");
+        assert!(!is_answered.get(), "a third connection waits at the limit");
         assert_eq!(change(&mut client, ONE, name, DELETE, "").await.0, TAKEN);
         io.sleep(Duration::from_secs(5)).await;
-        assert!(is_answered.get(), "there is again");
+        assert!(is_answered.get(), "the third connection is served once the limit is removed");
     });
 }
 
@@ -238,6 +238,6 @@ fn all_configs_of_sasl_are_replaced_for_one_broker_at_a_time() {
         }
         let shown = client.ask(&described(4, "1", &[mechanisms, service]), 4).await;
         let shown: Vec<_> = shown.results[0].configs.iter().map(|config| config.value.as_deref()).collect();
-        assert_eq!(shown, [Some("SCRAM-SHA-256"), None], "what is not named is not set any more");
+        assert_eq!(shown, [Some("SCRAM-SHA-256"), None], "AlterConfigs resets omitted configs");
     });
 }

@@ -1,4 +1,4 @@
-//! Configs of brokers: which change while the broker runs, and what the change does.
+//! Tests of which broker configs can change at runtime, and of their effects.
 
 use std::time::Duration;
 
@@ -48,11 +48,11 @@ fn what_groups_and_transactions_are_set_to_changes_only_by_a_restart() {
             let why = format!("Cannot update these configs dynamically: Set({name})");
             let answer = &answer.responses[0];
             assert_eq!((answer.error_code, answer.error_message.as_deref()), (E::InvalidRequest.code(), Some(&*why)));
-            let shown = shown.iter().find(|config| config.name == name).expect("it is shown");
+            let shown = shown.iter().find(|config| config.name == name).expect("the config is listed");
             assert!(shown.read_only, "{name}");
         }
         let internal = |name: &str| shown.iter().any(|config| config.name == name);
-        assert!(!internal("share.coordinator.state.topic.prune.interval.ms"), "Kafka keeps it to itself");
+        assert!(!internal("share.coordinator.state.topic.prune.interval.ms"), "internal configs are hidden, as in Kafka");
     });
 }
 
@@ -92,7 +92,7 @@ fn partitions_of_transactions_are_verified_unless_that_is_turned_off() {
             }],
         };
         let refused = client.ask(&produce(), 11).await.responses[0].partition_responses[0].error_code;
-        assert_eq!(refused, E::TransactionAbortable.code(), "it was not added to the transaction");
+        assert_eq!(refused, E::TransactionAbortable.code(), "the partition was not added to the transaction");
         let off = set_for_broker("transaction.partition.verification.enable", "false");
         assert_eq!(client.ask(&off, 1).await.responses[0].error_code, 0);
         assert_eq!(client.ask(&produce(), 11).await.responses[0].partition_responses[0].error_code, 0);
@@ -145,7 +145,7 @@ fn what_means_nothing_on_one_node_is_taken_and_shown() {
             }
         }
         let tiered = client.ask(&altered(2, "t", "remote.storage.enable", "true", true), 1).await;
-        assert_eq!(tiered.responses[0].error_code, E::InvalidConfig.code(), "records would not be where it says");
+        assert_eq!(tiered.responses[0].error_code, E::InvalidConfig.code(), "tiered storage is not supported");
     });
 }
 
@@ -189,7 +189,7 @@ fn a_new_cluster_has_kafkas_own_defaults() {
                 let shown = &shown.results[0].configs[0];
                 assert_eq!((shown.value.as_deref(), shown.config_source), (Some("1"), 5));
                 let sources: Vec<_> = shown.synonyms.iter().map(|synonym| synonym.source).collect();
-                assert_eq!(sources, levels, "of {resource:?}");
+                assert_eq!(sources, levels, "synonyms of {resource:?}");
             }
             let refused = client.ask(&altered(4, "1", name, "2", true), 1).await;
             let why = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
@@ -230,7 +230,7 @@ fn a_new_topic_is_answered_with_its_own_configs_and_all_others() {
         let mut client = Client::connect(&io, address, "test").await;
         let mut request = topic("t", 1);
         request.topics[0].configs.push(CreatableTopicConfig { name: "segment.ms".into(), value: Some("9000".into()) });
-        let made = client.ask(&request, 7).await.topics.remove(0).configs.expect("it may see them");
+        let made = client.ask(&request, 7).await.topics.remove(0).configs.expect("the response includes the topic's configs");
         let made: Vec<_> = made.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source)).collect();
         assert!(made.contains(&("segment.ms", Some("9000"), 1)) && made.contains(&("retention.ms", Some("7000"), 4)));
         let resource =

@@ -1,5 +1,5 @@
-//! The admin APIs of a broker in simulation: what is answered, what survives a loss of power, what ACLs and
-//! quotas do to clients. A family of handlers is a file; what they share is here.
+//! Tests of the admin APIs on a simulated broker: their responses, durability across power loss, and the effect of ACLs
+//! and quotas. Each submodule covers one family of handlers; this module has the shared helpers.
 
 mod acls;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Patterns that clients send: one dialect, Kafka's, whichever request brings them.
+//! Tests that every API uses Kafka's regular expression dialect, RE2/J.
 
 use std::time::Duration;
 
@@ -40,14 +40,14 @@ fn a_pattern_of_re2j_is_taken_and_any_other_refused_by_each_request() {
             assert_eq!(client.ask(&list(pattern), 2).await.error_code, invalid, "{pattern}");
             let refused = client.ask(&live("other", pattern.to_owned()), 1).await;
             assert_eq!(refused.error_code, invalid, "{pattern}");
-            let why = refused.error_message.expect("why it is refused");
+            let why = refused.error_message.expect("the error has a message");
             assert!(why.starts_with(&format!("SubscribedTopicRegex `{pattern}` is not a valid regular")), "{why}");
         }
         let long = (0..1_000).map(|number| format!("t.{number}")).collect::<Vec<_>>().join("|");
         let patterns =
             [("\\Qt.1\\E", 1), ("t.1", 2), ("\\164.1", 2), ("[a-z&&[^b]]", 0), ("(?i)T\\W1", 2), (long.as_str(), 2)];
         for (number, (pattern, topics)) in patterns.into_iter().enumerate() {
-            // Each in a group of its own, so that its only member gets all.
+            // Use one group per pattern, so that its only member is assigned every matching topic.
             let group = format!("g{number}");
             let request =
                 ConsumerGroupHeartbeatRequest { group_id: group.clone().into(), ..live("m", pattern.to_owned()) };

@@ -1,4 +1,4 @@
-//! What a partition remembers of producers, so that nothing is taken twice.
+//! Tests of the producer state that a partition keeps for deduplication.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use engine::record::BatchBuilder;
 use super::{set, topic};
 use crate::bench::{Bench, Client};
 
-/// A batch of a producer with no transaction.
+/// Builds a Produce request with one idempotent, non-transactional batch.
 fn produce_as(name: &str, producer_id: i64, sequence: i32) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new().producer(producer_id, 0, sequence);
     batch.append(-1, None, Some(b"value"), &[]);
@@ -45,12 +45,12 @@ fn a_silent_producer_is_forgotten_in_its_time() {
         }
         assert_eq!(appended_as(&mut client, 7, 5).await, E::OutOfOrderSequenceNumber.code());
         io.sleep(Duration::from_secs(30)).await;
-        assert_eq!(producers_of(&mut client, "t").await, [8], "it said something 40 s ago");
+        assert_eq!(producers_of(&mut client, "t").await, [8], "only producer 8, last active 40 s ago, has not expired");
         assert_eq!(appended_as(&mut client, 8, 6).await, E::OutOfOrderSequenceNumber.code());
-        assert_eq!(appended_as(&mut client, 7, 5).await, 0, "who is not known begins anywhere");
+        assert_eq!(appended_as(&mut client, 7, 5).await, 0, "an unknown producer may start at any sequence");
         assert_eq!(set(&mut client, "producer.id.expiration.ms", "600000").await, 0);
         io.sleep(Duration::from_secs(120)).await;
-        assert_eq!(producers_of(&mut client, "t").await, [7, 8], "it may change while the broker runs");
+        assert_eq!(producers_of(&mut client, "t").await, [7, 8], "the expiration time can be changed at runtime");
     });
 }
 

@@ -1,4 +1,5 @@
-//! Quotas: who is above one is answered, told to wait, and not heard meanwhile.
+//! Quota tests. A client over its quota gets a response with a throttle time, and its connection is muted for that
+//! long.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic
 use super::{fetch, produce, quota, topic};
 use crate::bench::{Bench, Client};
 
-/// Of more connections than a rate of one a second allows, some are closed.
+/// Opens 15 connections and asserts that a quota of one per second closes some of them.
 async fn some_are_not_served(io: &Io, address: SocketAddr) {
     let mut served = 0;
     for _ in 0..15 {
@@ -37,20 +38,20 @@ fn who_produces_and_fetches_too_much_is_answered_and_then_not_heard() {
         other.ask(&quota("client-id", Some("greedy"), "consumer_byte_rate", 2000.0), 1).await;
 
         let first = client.ask(&produce("t", 9_000), 12).await;
-        assert_eq!(first.throttle_time_ms, 0, "the windows hold ten seconds' worth");
+        assert_eq!(first.throttle_time_ms, 0, "the quota windows allow a burst of ten seconds");
         let began = io.now();
         let second = client.ask(&produce("t", 9_000), 12).await;
         assert_eq!(second.responses[0].partition_responses[0].error_code, 0);
-        let throttle = Duration::from_millis(u64::try_from(second.throttle_time_ms).expect("a time"));
+        let throttle = Duration::from_millis(u64::try_from(second.throttle_time_ms).expect("the throttle time is not negative"));
         assert!((Duration::from_secs(7)..Duration::from_secs(10)).contains(&throttle), "{throttle:?}");
-        assert!(io.now().since(began) < Duration::from_secs(1), "it is answered at once");
+        assert!(io.now().since(began) < Duration::from_secs(1), "the throttled response is sent immediately");
         client.ask(&ApiVersionsRequest::default(), 0).await;
-        assert!(io.now().since(began) >= throttle, "and then not heard");
+        assert!(io.now().since(began) >= throttle, "the connection is muted for the throttle time");
         let began = io.now();
         assert_eq!(other.ask(&produce("t", 9_000), 12).await.throttle_time_ms, 0);
         assert!(io.now().since(began) < Duration::from_secs(1));
 
-        // Of three batches of 9 kB the windows hold two.
+        // The quota windows allow two of the three 9 kB batches.
         io.sleep(Duration::from_secs(20)).await;
         let read = client.ask(&fetch("t", 0), 12).await;
         let bytes = |read: &engine::protocol::messages::fetch::FetchResponse<'_>| {
@@ -68,7 +69,7 @@ fn who_produces_and_fetches_too_much_is_answered_and_then_not_heard() {
             later = client.ask(&fetch("t", 2), 12).await;
         }
         let waited = io.now().since(began);
-        assert!(waited < Duration::from_secs(15), "shown as soon as the windows have forgotten: {waited:?}");
+        assert!(waited < Duration::from_secs(15), "records are served as soon as the quota windows expire: {waited:?}");
     });
 }
 
@@ -78,14 +79,14 @@ fn partitions_and_connections_have_their_rates() {
         let mut client = Client::connect(&io, address, "c").await;
         client.ask(&quota("user", None, "controller_mutation_rate", 1.0), 1).await;
         assert_eq!(client.ask(&topic("a", 12), 7).await.topics[0].error_code, 0);
-        // The account is the user's: on another connection, which is still heard, it is over as well.
+        // The quota is per user, so it is also exceeded on another, unmuted connection.
         let mut other = Client::connect(&io, address, "d").await;
         let refused = other.ask(&topic("b", 1), 7).await;
         assert_eq!(refused.topics[0].error_code, E::ThrottlingQuotaExceeded.code());
         assert!(refused.throttle_time_ms > 0);
         let mut old = Client::connect(&io, address, "f").await;
         let told = old.ask(&topic("c", 1), 5).await;
-        assert_eq!(told.topics[0].error_code, 0, "old clients are only told to wait");
+        assert_eq!(told.topics[0].error_code, 0, "old clients are throttled but not rejected");
         assert!(told.throttle_time_ms > refused.throttle_time_ms);
 
         other.ask(&quota("ip", None, "connection_creation_rate", 1.0), 1).await;
@@ -126,7 +127,7 @@ fn a_dry_run_is_paid_for_like_any_other() {
         create.topics[0].name = "t".into();
         for _ in 0..2 {
             let error = client.ask(&create, 7).await.topics[0].error_code;
-            assert_eq!(error, E::TopicAlreadyExists.code(), "what is invalid costs nothing");
+            assert_eq!(error, E::TopicAlreadyExists.code(), "invalid requests do not count against the quota");
         }
     });
 }
@@ -139,7 +140,7 @@ fn what_is_not_done_costs_old_clients_no_silence_either() {
         client.ask(&quota("client-id", Some("c"), "controller_mutation_rate", 1.0), 1).await;
         let again = client.ask(&topic("t", 100), 5).await;
         assert_eq!((again.topics[0].error_code, again.throttle_time_ms), (E::TopicAlreadyExists.code(), 0));
-        // Beside one that is there already a new one is within the rate.
+        // The existing topic is not counted, so the new one is within the quota.
         let mut both = topic("t", 30);
         both.topics.extend(topic("new", 1).topics);
         let made = client.ask(&both, 7).await;
@@ -157,7 +158,7 @@ fn topics_that_are_made_because_somebody_asks_for_them_count_as_well() {
         let topics = Some((0..100).map(named).collect());
         client.ask(&MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() }, 8).await;
         let all = client.ask(&MetadataRequest { topics: None, ..Default::default() }, 8).await;
-        assert!((1..=13).contains(&all.topics.len()), "{} were made", all.topics.len());
+        assert!((1..=13).contains(&all.topics.len()), "{} topics were created", all.topics.len());
     });
 }
 
@@ -184,7 +185,7 @@ fn the_request_that_goes_over_the_rate_of_changes_is_served_and_the_next_one_pay
         client.ask(&topic("removed", 20), 7).await;
         client.ask(&topic("kept", 1), 7).await;
         let refused = E::ThrottlingQuotaExceeded.code();
-        // Far apart, so that each begins with a full bucket.
+        // Space the cases out, so that each starts with a full token bucket.
         for case in ["create", "grow", "remove"] {
             client.ask(&rate(1.0), 1).await;
             io.sleep(Duration::from_secs(60)).await;
@@ -212,7 +213,7 @@ fn the_request_that_goes_over_the_rate_of_changes_is_served_and_the_next_one_pay
             };
             assert_eq!(first, (0, 0), "{case}");
             assert_eq!(second.0, refused, "{case}");
-            assert!((8_000..=9_000).contains(&second.1), "{case}: 20 of 11 leave 9 s to pay, not {} ms", second.1);
+            assert!((8_000..=9_000).contains(&second.1), "{case}: 20 mutations against 11 tokens should throttle for 9 s, got {} ms", second.1);
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Records that are deleted stay deleted, and give back their room.
+//! Tests that DeleteRecords is durable and frees disk space.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn deleted_records_stay_deleted_over_a_loss_of_power() {
             assert_eq!(deleted(&mut client, "t", 11).await, (E::OffsetOutOfRange.code(), -1));
             assert_eq!(deleted(&mut client, "t", -2).await, (E::OffsetOutOfRange.code(), -1));
             assert_eq!(deleted(&mut client, "t", 4).await, (0, 4));
-            assert_eq!(deleted(&mut client, "t", 3).await, (0, 4), "a start never goes back");
+            assert_eq!(deleted(&mut client, "t", 3).await, (0, 4), "the log start offset never decreases");
             assert_eq!(deleted(&mut client, "absent", 3).await, (E::UnknownTopicOrPartition.code(), -1));
             assert_eq!(fetched(&mut client, "t", 3).await, E::OffsetOutOfRange.code());
         });
@@ -38,7 +38,7 @@ fn deleted_records_stay_deleted_over_a_loss_of_power() {
         bench.ask(|io, address| async move {
             let mut client = Client::connect(&io, address, "c").await;
             assert_eq!(first_offset(&mut client, "t").await, 10);
-            assert_eq!(appended(&mut client, "t", 10).await, (0, 10), "the next offset is what it was");
+            assert_eq!(appended(&mut client, "t", 10).await, (0, 10), "the log end offset is preserved");
         });
     }
 }
@@ -55,7 +55,7 @@ fn whole_segments_before_the_start_give_back_their_room() {
         for offset in 0..4 {
             assert_eq!(appended(&mut client, "t", 900_000).await, (0, offset));
         }
-        // Housekeeping drains them.
+        // Wait for housekeeping to drain the batches to segments.
         io.sleep(Duration::from_secs(5)).await;
     });
     assert_eq!(bench.files(".log"), 4);
@@ -78,7 +78,7 @@ fn whole_segments_before_the_start_give_back_their_room() {
 
 #[test]
 fn the_newest_record_by_its_time_is_told_also_when_it_is_deleted() {
-    // As Kafka 4.1.0 does, as long as the segment is there: a client that asks whether there are records gets no "none".
+    // As in Kafka 4.1.0, the max-timestamp lookup returns a deleted record for as long as its segment exists.
     let bench = Bench::new(11, &[]);
     for life in 0..2 {
         bench.ask(move |io, address| async move {
@@ -106,7 +106,7 @@ fn the_newest_record_by_its_time_is_told_also_when_it_is_deleted() {
             }
             assert_eq!(told, [(0, 4000); 2]);
         });
-        // Its records are in a segment then.
+        // After a restart the records are in a segment.
         bench.restart();
     }
 }

@@ -1,4 +1,4 @@
-//! Time-outs of requests: what a time of 0 or less means to each that has one.
+//! Tests of how each API treats a timeout of zero or less.
 
 use engine::protocol::ErrorCode as E;
 use engine::protocol::messages::alter_partition_reassignments::{
@@ -24,13 +24,13 @@ fn a_change_of_the_cluster_without_time_does_not_happen() {
             create.timeout_ms = timeout_ms;
             assert_eq!(client.ask(&create, 7).await.topics[0].error_code, LATE);
             create.timeout_ms = 1;
-            assert_eq!(client.ask(&create, 7).await.topics[0].error_code, 0, "it was not made before");
+            assert_eq!(client.ask(&create, 7).await.topics[0].error_code, 0, "the timed-out request did not create the topic");
 
             let grow = CreatePartitionsTopic { name: "t".into(), count: 2, assignments: None };
             let mut grow = CreatePartitionsRequest { topics: vec![grow], timeout_ms, ..Default::default() };
             assert_eq!(client.ask(&grow, 3).await.results[0].error_code, LATE);
             grow.timeout_ms = 1;
-            assert_eq!(client.ask(&grow, 3).await.results[0].error_code, 0, "it did not grow before");
+            assert_eq!(client.ask(&grow, 3).await.results[0].error_code, 0, "the timed-out request did not add partitions");
 
             let partitions = vec![TopicPartitions { topic: "t".into(), partitions: vec![0] }];
             for topic_partitions in [Some(partitions), None] {
@@ -48,13 +48,13 @@ fn a_change_of_the_cluster_without_time_does_not_happen() {
             assert_eq!((reassigned.error_code, reassigned.responses[0].partitions[0].error_code), (LATE, LATE));
 
             let features = UpdateFeaturesRequest { timeout_ms, ..feature("group.version", 1, 1) };
-            assert_eq!(client.ask(&features, 2).await.error_code, 0, "Kafka gives this one no deadline");
+            assert_eq!(client.ask(&features, 2).await.error_code, 0, "Kafka ignores the timeout of UpdateFeatures");
 
             let remove = DeleteTopicState { name: Some("t".into()), ..Default::default() };
             let mut remove = DeleteTopicsRequest { topics: vec![remove], timeout_ms, ..Default::default() };
             assert_eq!(client.ask(&remove, 6).await.responses[0].error_code, LATE);
             remove.timeout_ms = 1;
-            assert_eq!(client.ask(&remove, 6).await.responses[0].error_code, 0, "it was still there");
+            assert_eq!(client.ask(&remove, 6).await.responses[0].error_code, 0, "the timed-out request did not delete the topic");
         }
     });
 }

@@ -1,4 +1,4 @@
-//! The first half of a rebalance: members join, and when all have, one of them is to lead.
+//! The join phase of a classic rebalance: collects the JoinGroup requests, then selects a leader and a protocol.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,12 @@ use crate::coordinator::group::{Client, GroupReply, Turn};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
-/// How long static members are waited for who leave no time for it, in milliseconds, before it is looked again.
+/// Minimum extension of the join phase, in milliseconds, when only absent static members remain. Applies if their
+/// rebalance timeout is shorter.
 const LEAST_JOIN_WAIT_MS: u64 = 1_000;
 
 impl ClassicGroup {
-    /// A member joins, or joins again.
+    /// Handles JoinGroup from a new or existing member.
     pub(crate) fn join(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -77,12 +78,12 @@ impl ClassicGroup {
         let unchanged = self.members[member_id].matches(&request.protocols);
         match self.state {
             State::PreparingRebalance => self.update(turn, ticket, request),
-            // It may have missed the answer to its join.
+            // The member may have missed its JoinGroup response, so send it again.
             State::CompletingRebalance if unchanged => {
                 let members = if self.is_leader(member_id) { self.members_for_leader() } else { Vec::new() };
                 turn.step.reply(ticket, GroupReply::Join(self.joined(member_id, members)));
             }
-            // A leader joins again to have everything assigned anew.
+            // A follower gets the current generation. A leader rejoins in order to trigger a rebalance.
             State::Stable if unchanged && !self.is_leader(member_id) => {
                 turn.step.reply(ticket, GroupReply::Join(self.joined(member_id, Vec::new())));
             }
@@ -132,9 +133,10 @@ impl ClassicGroup {
         self.rebalance_or_complete(turn);
     }
 
-    /// The member's newest wishes, and whom to answer. A join of the same member that waited is given up.
+    /// Stores the member's latest protocols and timeouts and its pending JoinGroup. An earlier pending JoinGroup fails
+    /// with REBALANCE_IN_PROGRESS.
     fn note_join(&mut self, turn: &mut Turn<'_, '_>, member_id: &str, ticket: Ticket, request: &JoinGroupRequest<'_>) {
-        let member = self.members.get_mut(member_id).expect("the member was checked");
+        let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
         member.protocols = protocols_of(request);
         member.rebalance_timeout_ms = rebalance_timeout(request);
         member.session_timeout_ms = request.session_timeout_ms;
@@ -143,7 +145,7 @@ impl ClassicGroup {
         }
     }
 
-    /// A static member that was started again takes the place of its former self.
+    /// Moves a restarted static member from `old_id` to `new_id`, fencing the old id.
     fn replace_static(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -157,7 +159,7 @@ impl ClassicGroup {
             return refuse_join(turn, ticket, &new_id, ErrorCode::UnknownServerError);
         }
         let old_leader = self.leader.clone().unwrap_or_default();
-        let mut member = self.members.remove(old_id).expect("an instance is a member");
+        let mut member = self.members.remove(old_id).expect("every instance id maps to an existing member");
         if let Some(waiting) = member.joining.take() {
             refuse_join(turn, waiting, old_id, ErrorCode::FencedInstanceId);
         }
@@ -165,7 +167,7 @@ impl ClassicGroup {
             refuse_sync(turn, waiting, ErrorCode::FencedInstanceId);
         }
         member.session_deadline = turn.context.now_ms + millis(request.session_timeout_ms);
-        // It knows its id as soon as it is answered, and is not silent while it waits for that.
+        // The member learns its id from the response. Its session must not expire while it waits.
         member.is_new = false;
         let instance_id = member.instance_id.clone().expect("a static member has an instance id");
         self.instances.insert(instance_id, new_id.clone());
@@ -180,7 +182,7 @@ impl ClassicGroup {
         if self.state != State::Stable || self.select_protocol() != self.protocol {
             return self.rebalance_or_complete(turn);
         }
-        // Nothing changes for the others: no rebalance.
+        // The other members are unaffected, so no rebalance is needed.
         self.member_mut(&new_id).joining = None;
         self.persist(turn);
         let is_leader = self.is_leader(&new_id);
@@ -188,14 +190,14 @@ impl ClassicGroup {
             let members = if is_leader { self.members_for_leader() } else { Vec::new() };
             JoinGroupResponse { skip_assignment: is_leader, ..self.joined(&new_id, members) }
         } else {
-            // It is not told that it leads, or it would assign although nobody else joins.
+            // Report the old leader id, so that the member does not compute an assignment outside a rebalance.
             JoinGroupResponse { leader: old_leader.into(), ..self.joined(&new_id, Vec::new()) }
         };
         turn.step.reply(ticket, GroupReply::Join(response));
     }
 
     pub(super) fn member_mut(&mut self, member_id: &str) -> &mut Member {
-        self.members.get_mut(member_id).expect("the member is there")
+        self.members.get_mut(member_id).expect("the member exists")
     }
 
     pub(super) fn rebalance_or_complete(&mut self, turn: &mut Turn<'_, '_>) {
@@ -228,7 +230,7 @@ impl ClassicGroup {
         self.join_deadline = Some(JoinDeadline::Final { at: now_ms + timeout_ms });
     }
 
-    /// A new group waits out its delay even if all who are there have joined.
+    /// Completes the join phase if all members have joined. A new group always waits for the initial rebalance delay.
     pub(super) fn complete_join_if_ready(&mut self, turn: &mut Turn<'_, '_>) {
         if self.state == State::PreparingRebalance && self.previous != State::Empty && self.has_all_joined() {
             self.complete_join(turn);
@@ -250,7 +252,8 @@ impl ClassicGroup {
         self.complete_join(turn);
     }
 
-    /// The joins are over: whoever did not come is out, unless it is static and may still come back.
+    /// Ends the join phase and starts the next generation. Members that did not rejoin are removed, unless they are
+    /// static.
     fn complete_join(&mut self, turn: &mut Turn<'_, '_>) {
         self.join_deadline = None;
         self.new_member_added = false;
@@ -296,7 +299,8 @@ impl ClassicGroup {
         answers.into_iter().for_each(|(ticket, answer)| turn.step.reply(ticket, GroupReply::Join(answer)));
     }
 
-    /// The leader stays if it has joined, or another who has takes its place; false if nobody has.
+    /// Keeps the leader if it has rejoined, and otherwise elects a member that has. Returns false if no member has
+    /// rejoined.
     fn elect_joined_leader(&mut self) -> bool {
         let has_joined = |id: &str| self.members.get(id).is_some_and(|member| member.joining.is_some());
         if self.leader.as_deref().is_some_and(has_joined) {
@@ -308,7 +312,8 @@ impl ClassicGroup {
         found
     }
 
-    /// Each member votes for the first of its protocols that all support; most votes win.
+    /// Selects the protocol with the most votes. Each member votes for its most preferred protocol among those that all
+    /// support.
     pub(super) fn select_protocol(&self) -> Option<String> {
         let of_all = common_protocols(self.members.values().map(|member| &member.protocols[..]));
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();

@@ -1,8 +1,8 @@
-//! Members of the classic protocol in a consumer group, and the way from either protocol to the other.
+//! Support for classic members in a consumer group, and conversion between the two group types.
 //!
-//! A rolling upgrade of clients has both kinds for a while (KIP-848, "Upgrade"). To a classic member the
-//! coordinator plays a group of one: it joins, is told its member epoch as its generation, syncs, and finds
-//! its partitions; a heartbeat tells it to join again when it has a step to make.
+//! During a rolling upgrade of clients, a group has members of both protocols (KIP-848, "Upgrade"). To each classic
+//! member the coordinator emulates a single-member group: JoinGroup returns the member epoch as the generation,
+//! SyncGroup returns the assigned partitions, and Heartbeat requests a rejoin whenever the member needs to reconcile.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use crate::protocol::value::{decode_value, encode_value};
 use crate::protocol::{Decoder, ErrorCode, Message, Uuid};
 
 impl ConsumerGroup {
-    /// A member of the classic protocol joins.
+    /// Handles JoinGroup from a classic member.
     ///
     /// # Errors
-    /// Kafka's error; the group is then as it was.
+    /// Returns the Kafka error. The group is unchanged.
     pub(crate) fn join(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -49,7 +49,7 @@ impl ConsumerGroup {
             _ => None,
         };
         let Some(subscription) = subscription else {
-            return fail(ErrorCode::InconsistentGroupProtocol, "The protocols are not those of the group.");
+            return fail(ErrorCode::InconsistentGroupProtocol, "The member's protocols are incompatible with those of the group.");
         };
         let new_id = turn.context.member_id(instance_id.unwrap_or(&client.id));
         if asked_id.is_empty() && instance_id.is_none() && version >= classic::NEEDS_KNOWN_MEMBER {
@@ -79,7 +79,7 @@ impl ConsumerGroup {
         let wish = Wish { member_id: id, instance_id, update: &update, owned: Some(&owned), looked_up: None };
         self.follow(turn, &wish, place);
         let now_ms = turn.context.now_ms;
-        let member = self.members.get_mut(id).expect("the member is there now");
+        let member = self.members.get_mut(id).expect("the member exists after its update");
         member.session_deadline = Some(now_ms + millis(request.session_timeout_ms));
         member.rebalance_deadline = None;
         member.sync_deadline = Some(now_ms + millis(classic::rebalance_timeout(request)));
@@ -94,7 +94,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Whether the classic members have a protocol in common with the one that joins.
+    /// Returns true if the joining member is a consumer that shares a protocol with all classic members.
     fn supports(&self, request: &JoinGroupRequest<'_>) -> bool {
         let classic = self.members.values().filter_map(|member| member.metadata.classic.as_ref());
         let of_all = classic::common_protocols(classic.map(|member| &member.protocols[..]));
@@ -113,7 +113,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// The classic member of that name.
+    /// Looks up a member, and fails unless it uses the classic protocol.
     fn classic_member(&self, member_id: &str, instance_id: Option<&str>) -> Result<&Member, Failure> {
         match self.member_named(member_id, instance_id)? {
             member if member.metadata.classic.is_some() => Ok(member),
@@ -121,7 +121,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// The member of that name.
+    /// Looks up a member, and checks that it owns `instance_id` if one is given.
     fn member_named(&self, member_id: &str, instance_id: Option<&str>) -> Result<&Member, Failure> {
         if let Some(instance_id) = instance_id {
             match self.instances.get(instance_id) {
@@ -136,7 +136,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// A classic member asks for its partitions.
+    /// Handles SyncGroup from a classic member by replying with its assigned partitions.
     pub(crate) fn sync(&mut self, turn: &mut Turn<'_, '_>, ticket: Ticket, request: &SyncGroupRequest<'_>) {
         let response = self
             .synced(turn, request)
@@ -151,8 +151,8 @@ impl ConsumerGroup {
     ) -> Result<SyncGroupResponse<'static>, Failure> {
         let member = self.classic_member(&request.member_id, request.group_instance_id.as_deref())?;
         check_generation(member, request.generation_id)?;
-        let classic = member.metadata.classic.clone().expect("it is a classic member");
-        let (name, metadata) = classic.protocols.first().expect("a classic member has protocols");
+        let classic = member.metadata.classic.clone().expect("a classic member has classic metadata");
+        let (name, metadata) = classic.protocols.first().expect("a classic member has at least one protocol");
         let is_other = |asked: Option<&str>, own: &str| asked.is_some_and(|asked| asked != own);
         if is_other(request.protocol_type.as_deref(), CONSUMER) || is_other(request.protocol_name.as_deref(), name) {
             return fail(ErrorCode::InconsistentGroupProtocol, "");
@@ -162,7 +162,7 @@ impl ConsumerGroup {
             return fail(ErrorCode::RebalanceInProgress, "");
         }
         let assignment = assignment_bytes(&member.current.assigned, metadata, turn.context.topics);
-        let member = self.members.get_mut(&*request.member_id).expect("the member was found");
+        let member = self.members.get_mut(&*request.member_id).expect("the validated member exists");
         member.sync_deadline = None;
         member.session_deadline = Some(turn.context.now_ms + millis(classic.session_timeout_ms));
         Ok(SyncGroupResponse {
@@ -173,7 +173,8 @@ impl ConsumerGroup {
         })
     }
 
-    /// A classic member lives; it is told to join again if it has a step to make.
+    /// Handles Heartbeat from a classic member. Returns REBALANCE_IN_PROGRESS if the member must rejoin in order to
+    /// reconcile.
     pub(crate) fn classic_heartbeat(&mut self, turn: &mut Turn<'_, '_>, request: &HeartbeatRequest<'_>) -> ErrorCode {
         let member_id = &*request.member_id;
         let checked = self
@@ -190,7 +191,7 @@ impl ConsumerGroup {
             }
         };
         let of_group = self.session_timeout_ms(turn);
-        let member = self.members.get_mut(member_id).expect("the member was found");
+        let member = self.members.get_mut(member_id).expect("the validated member exists");
         let timeout_ms = super::session_timeout_ms(&member.metadata, of_group);
         member.session_deadline = Some(turn.context.now_ms + timeout_ms);
         if must_join {
@@ -200,7 +201,7 @@ impl ConsumerGroup {
         ErrorCode::None
     }
 
-    /// Whether nothing that the member lacks is free.
+    /// Returns true if all target partitions that the member does not have yet are still owned by other members.
     fn waits_for_others(&self, member_id: &str, current: &Current) -> bool {
         let lacks = |topic: &Uuid, partition: &i32| {
             !current.assigned.get(topic).is_some_and(|assigned| assigned.contains(partition))
@@ -214,14 +215,15 @@ impl ConsumerGroup {
             .all(|(topic, partition)| is_held(topic, partition))
     }
 
-    /// It has been told to join again, and has its rebalance timeout for that.
+    /// Starts the rebalance timer of a member that was told to rejoin, unless it is already running.
     fn expect_join(&mut self, turn: &Turn<'_, '_>, member_id: &str) {
-        let member = self.members.get_mut(member_id).expect("the member was found");
+        let member = self.members.get_mut(member_id).expect("the validated member exists");
         let by = turn.context.now_ms + millis(member.metadata.rebalance_timeout_ms);
         member.rebalance_deadline.get_or_insert(by);
     }
 
-    /// A classic member leaves, or an administrator removes any member.
+    /// Handles one entry of LeaveGroup: a classic member leaves, or an administrator removes a member of either
+    /// protocol.
     pub(crate) fn leave_classic(&mut self, turn: &mut Turn<'_, '_>, identity: &MemberIdentity<'_>) -> ErrorCode {
         let instance_id = identity.group_instance_id.as_deref();
         let id = if identity.member_id.is_empty() {
@@ -239,7 +241,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether the last member of the consumer protocol has left, and those who are left are of the classic one.
+    /// Returns true if only classic members remain, downgrades are enabled, and the group fits the size limits of a
+    /// classic group.
     pub(crate) fn may_become_classic(&self, turn: &Turn<'_, '_>) -> bool {
         turn.config.consumer.may_downgrade
             && !self.members.is_empty()
@@ -248,7 +251,8 @@ impl ConsumerGroup {
             && self.classic_bytes(turn) <= turn.context.largest_record
     }
 
-    /// What it takes in the one record that a classic group has, in bytes: else its members could join, and get nothing.
+    /// Estimates the size in bytes of the single record that would store this group as a classic group. If that record
+    /// is too large, members could join but never get an assignment.
     fn classic_bytes(&self, turn: &Turn<'_, '_>) -> usize {
         let name_bytes = |id: &Uuid| turn.context.topics.name(*id).map_or(0, str::len);
         let members = self.members.iter().map(|(id, member)| {
@@ -262,7 +266,8 @@ impl ConsumerGroup {
         members.sum::<usize>() + self.id.len() + classic::GROUP_BYTES
     }
 
-    /// The classic group that this one becomes. Its members join again at once, unless each `has_its_share`.
+    /// Downgrades to a classic group. Starts a rebalance unless `keep_assignments` is set and all members are fully
+    /// reconciled.
     pub(crate) fn into_classic(mut self, turn: &mut Turn<'_, '_>, has_its_share: bool) -> ClassicGroup {
         let is_stable = has_its_share
             && self.epoch == self.assignment_epoch
@@ -294,19 +299,19 @@ impl ConsumerGroup {
         group.begin(turn, is_stable)
     }
 
-    /// The consumer group that a classic one of consumers becomes; its members stay, with what they have.
+    /// Upgrades a classic group of consumers to a consumer group, keeping its members and their assignments.
     ///
     /// # Errors
-    /// If it may not become one; it is then as it was.
+    /// Fails if the upgrade is not allowed. The classic group is unchanged.
     pub(crate) fn from_classic(turn: &mut Turn<'_, '_>, classic: &mut ClassicGroup) -> Result<ConsumerGroup, Failure> {
         check_upgrade(turn, classic)?;
         classic.fail_waiting(turn, ErrorCode::RebalanceInProgress);
         turn.step.records.push(classic.tombstone());
         let mut group = ConsumerGroup::new(classic.id());
         let epoch = classic.generation();
-        // First, for the records may be several batches, of which a crash keeps the first ones: the members that are left are
-        // then in the group's epoch. The topics, which do not fit, make the next one in any case: the classic group may have
-        // had yet to assign partitions anew.
+        // Write the epoch first: the records may span several batches, and a crash may keep only the first ones. The
+        // surviving members then still match the group epoch. The zero hash forces another epoch bump, because the
+        // classic group may have had a rebalance pending.
         group.change(turn, Change::Group { epoch, hash: 0 });
         group.change(turn, Change::TargetEpoch(epoch));
         let mut given = Assignment::new();
@@ -323,7 +328,7 @@ impl ConsumerGroup {
                 }),
                 ..Default::default()
             };
-            // What clients assigned twice by mistake has one holder from now on.
+            // If the client-side assignor gave a partition to two members, only the first keeps it.
             let assigned = without(read_assignment(&member.assignment, turn.context.topics), &given);
             for (topic, partitions) in &assigned {
                 given.entry(*topic).or_default().extend(partitions);
@@ -333,13 +338,14 @@ impl ConsumerGroup {
             let current = Current { epoch, previous_epoch: epoch, assigned, ..Default::default() };
             group.change(turn, Change::Current(id.clone(), current));
             let deadline = turn.context.now_ms + millis(member.session_timeout_ms);
-            group.members.get_mut(id).expect("the member was made").session_deadline = Some(deadline);
+            group.members.get_mut(id).expect("the member was just added").session_deadline = Some(deadline);
         }
         Ok(group)
     }
 }
 
-/// Whether a classic group may become a consumer group (`GroupMetadataManager.validateOnlineUpgrade`).
+/// Checks whether a classic group may be upgraded to a consumer group (Kafka's
+/// `GroupMetadataManager.validateOnlineUpgrade`).
 fn check_upgrade(turn: &Turn<'_, '_>, classic: &ClassicGroup) -> Result<(), Failure> {
     let config = &turn.config.consumer;
     let assignments = classic.members().values().map(|member| &member.assignment).filter(|bytes| !bytes.is_empty());
@@ -372,7 +378,7 @@ fn check_generation(member: &Member, generation: i32) -> Result<(), Failure> {
     if member.current.epoch == generation { Ok(()) } else { fail(ErrorCode::IllegalGeneration, "") }
 }
 
-/// Partitions that are named by topic; those of topics that are not there are left out.
+/// Converts partitions listed by topic name to an assignment by topic id. Unknown topics are skipped.
 fn named_partitions<'n>(named: impl Iterator<Item = (&'n str, Vec<i32>)>, topics: &Topics) -> Assignment {
     assignment(named.filter_map(|(name, partitions)| Some((topics.get(name)?.id, partitions))))
 }
@@ -388,7 +394,7 @@ fn without(mut assigned: Assignment, given: &Assignment) -> Assignment {
     assigned
 }
 
-/// An assignment as a leader wrote it; nothing if it cannot be read.
+/// Decodes an assignment serialized by a classic leader. Returns an empty assignment if it is malformed.
 fn read_assignment(bytes: &[u8], topics: &Topics) -> Assignment {
     let Some(assignment) = parse_assignment(bytes) else { return Assignment::new() };
     named_partitions(
@@ -397,7 +403,7 @@ fn read_assignment(bytes: &[u8], topics: &Topics) -> Assignment {
     )
 }
 
-/// The same, under the topics' names; of a version to come what this one knows.
+/// Decodes a classic consumer assignment, ignoring fields added by newer versions. Returns `None` if it is malformed.
 fn parse_assignment(bytes: &[u8]) -> Option<ConsumerProtocolAssignment<'_>> {
     if let Ok(assignment) = decode_value(bytes) {
         return Some(assignment);
@@ -408,7 +414,7 @@ fn parse_assignment(bytes: &[u8]) -> Option<ConsumerProtocolAssignment<'_>> {
     ConsumerProtocolAssignment::decode(&mut decoder, version.min(newest)).ok()
 }
 
-/// An assignment as a leader would write it, in the version of the member's subscription.
+/// Serializes an assignment as a classic leader would, using the version of the member's subscription.
 fn assignment_bytes(assigned: &Assignment, metadata: &[u8], topics: &Topics) -> Vec<u8> {
     let newest = *ConsumerProtocolAssignment::VERSIONS.end();
     let version = Decoder::new(metadata).i16().unwrap_or(0).clamp(0, newest);
@@ -420,5 +426,5 @@ fn assignment_bytes(assigned: &Assignment, metadata: &[u8], topics: &Topics) -> 
         assigned_partitions: assigned.iter().filter_map(topic).collect(),
         user_data: None,
     };
-    encode_value(&assignment, version).expect("topics have short names").to_vec()
+    encode_value(&assignment, version).expect("topic names fit in a protocol string").to_vec()
 }

@@ -1,12 +1,15 @@
-//! The topics that members' regular expressions stand for.
+//! Resolves subscription regexes to the topics that they match (KIP-848).
 //!
-//! An expression is looked up for a heartbeat of a member that has it: the first one, and then whenever topics have
-//! changed or the last time is long ago. What it stands for is recorded, for all members that have it, and is of
-//! the topics that the member may see whose heartbeat it was (KIP-848, as Kafka does it). A [`LookUp`] takes as long as
-//! there are topics and as the expression wants, in pieces, beside the groups. Only the first one is waited for: later ones
-//! are for the heartbeat that comes next when they are done.
-//! Invariant: a topic that none of them may see is in no expression for longer than
-//! `group.consumer.regex.refresh.interval.ms` after that was decided. Who may see what it does not know.
+//! A heartbeat triggers a lookup when its regex is new to the group, when topics have changed, or when the refresh
+//! interval has passed. The result is written to the log and applies to all members with that regex. As in Kafka, it
+//! contains only topics visible to the member whose heartbeat triggered the lookup.
+//!
+//! The cost of a [`RegexLookup`] grows with the number of topics and the complexity of the regex, so it runs
+//! incrementally, concurrently with group requests. Only the first lookup of a regex delays its heartbeat. The result
+//! of a refresh is applied by the next heartbeat.
+//!
+//! Invariant: once no member is authorized to see a topic, the topic leaves all results within
+//! `group.consumer.regex.refresh.interval.ms`. The caller makes the authorization decisions.
 
 use std::collections::BTreeSet;
 
@@ -17,63 +20,62 @@ use crate::coordinator::group::Visible;
 use crate::coordinator::pattern::Pattern;
 use crate::protocol::ErrorCode;
 
-/// What an expression stands for, as it was recorded.
+/// The persisted topics of a subscription regex, and the state of its refresh.
 #[derive(Debug, Clone)]
 pub(super) struct Expression {
     pub(super) topics: BTreeSet<String>,
-    /// When it was looked up, on the clock of deadlines; `None` if it must be with the next heartbeat.
+    /// Monotonic time of the last lookup. `None` if the next heartbeat must start a new one.
     looked_up_ms: Option<u64>,
     again: Again,
 }
 
-/// Whether an expression is being looked up once more.
+/// The state of a background refresh of a regex.
 #[derive(Debug, Clone)]
 enum Again {
     No,
     UnderWay,
-    /// The next heartbeat takes it.
+    /// The refresh has finished; the next heartbeat applies the result.
     Done(LookedUp),
 }
 
 impl Expression {
-    /// As it was recorded.
+    /// Creates an entry from persisted topics. The entry is due for a refresh.
     pub(super) fn new(topics: BTreeSet<String>) -> Expression {
         Expression { topics, looked_up_ms: None, again: Again::No }
     }
 
-    /// Topics are other ones than before.
+    /// Marks the result as stale because topic metadata has changed.
     pub(super) fn expire(&mut self) {
         self.looked_up_ms = None;
     }
 }
 
-/// What a heartbeat has to do with the look-up that it asks for.
+/// Whether a heartbeat waits for the regex lookup that it triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Nobody knows what its expression stands for: it waits.
+    /// The regex has not been resolved before, so the heartbeat waits for the result.
     First,
-    /// It is decided by what is known.
+    /// The heartbeat uses the previous result while the lookup runs in the background.
     Beside,
 }
 
-/// An expression that is being compared with the names of all topics, one after another.
+/// An incremental match of a subscription regex against all topic names.
 pub(crate) struct LookUp {
     pattern: Option<Pattern>,
     visible: Visible,
-    /// The topic that was looked at last.
+    /// The last topic name tested.
     last: String,
     found: LookedUp,
 }
 
-/// What an expression stands for, as it was looked up.
+/// The result of matching a subscription regex against all topic names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LookedUp {
     group: String,
     regex: String,
-    /// The visible topics whose names match, the internal ones too: whether they are wanted is the expression's say. Or why
-    /// it is no expression.
+    /// The visible topics that match, including internal topics, or the reason why the regex was rejected.
     topics: Result<BTreeSet<String>, String>,
-    /// [`Topics::changes`] when it began.
+    /// The value of [`Topics::change_count`] when the lookup started.
     changes: u64,
 }
 
@@ -84,7 +86,7 @@ impl LookUp {
         LookUp { pattern: None, visible: visible.clone(), last: String::new(), found }
     }
 
-    /// Looks at the next topic; at first it compiles the expression. Whether there is more to do.
+    /// Compiles the regex on the first call, and tests one topic on each later call. Returns false when finished.
     pub(crate) fn go_on(&mut self, topics: &Topics) -> bool {
         let Ok(matching) = &mut self.found.topics else { return false };
         let Some(pattern) = &self.pattern else {
@@ -104,26 +106,27 @@ impl LookUp {
         true
     }
 
-    /// It has taken too long.
+    /// Fails the lookup because it has taken too long.
     pub(crate) fn give_up(&mut self) {
-        self.found.topics = Err("it takes too long to be compared with the names of all topics".to_owned());
+        self.found.topics = Err("matching the regex against all topic names takes too long".to_owned());
     }
 
-    /// What it has found, when there is nothing more to do.
+    /// Returns the result of a finished lookup.
     pub(crate) fn finish(self) -> LookedUp {
         self.found
     }
 }
 
 impl LookedUp {
-    /// The group that wanted to know.
+    /// Returns the id of the group that requested the lookup.
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
 }
 
 impl ConsumerGroup {
-    /// The expression of a member after its heartbeat. Whether its topics may be other ones.
+    /// Handles a member's regex changing from `before` to `after`, and applies any finished lookup. Returns true if the
+    /// subscribed topics may have changed.
     pub(super) fn follow_regex(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -142,8 +145,8 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Whether the expression must be looked up before a member that has it is answered, or beside that; `None` if not at all.
-    /// The latter is under way from now on.
+    /// Returns how `regex` must be looked up for a heartbeat, or `None` if no lookup is needed. A background refresh is
+    /// marked as in progress.
     pub(crate) fn wants_look_up(&mut self, regex: &str, now_ms: u64, refresh_ms: u64) -> Option<Wait> {
         let Some(known) = self.expressions.get_mut(regex) else { return Some(Wait::First) };
         let is_due = known.looked_up_ms.is_none_or(|at| now_ms >= at.saturating_add(refresh_ms));
@@ -154,7 +157,7 @@ impl ConsumerGroup {
         Some(Wait::Beside)
     }
 
-    /// An expression has been looked up beside the group's heartbeats.
+    /// Stores the result of a background refresh for the next heartbeat to apply.
     pub(crate) fn note_looked_up(&mut self, looked_up: LookedUp) {
         if let Some(known) = self.expressions.get_mut(&looked_up.regex) {
             known.again = Again::Done(looked_up);
@@ -172,15 +175,15 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether its topics are other ones.
+    /// Applies and persists a lookup result. Returns true if the matching topics changed.
     fn take_topics(&mut self, turn: &mut Turn<'_, '_>, looked_up: &LookedUp) -> bool {
         let LookedUp { regex, topics, changes, .. } = looked_up;
         let topics = match topics {
             Ok(topics) => topics,
             Err(why) => {
-                // It was none to refuse when there were fewer topics. It is tried again in its time.
+                // The regex was acceptable when there were fewer topics. Retry after the refresh interval.
                 if let Some(known) = self.expressions.get_mut(regex) {
-                    tracing::warn!(group = self.id, "the topics of a regular expression stay as they are: {why}");
+                    tracing::warn!(group = self.id, "failed to refresh a regex subscription; keeping its previous topics: {why}");
                     (known.looked_up_ms, known.again) = (Some(turn.context.now_ms), Again::No);
                 }
                 return false;
@@ -193,14 +196,14 @@ impl ConsumerGroup {
                 Change::Specific(ConsumerChange::Regex(regex.clone(), topics.clone(), turn.context.wall_clock_ms)),
             );
         }
-        // Topics that have changed meanwhile may have been passed already.
+        // The scan may have missed topics that changed while it ran.
         let is_of_now = *changes == turn.context.topics.changes();
-        let known = self.expressions.get_mut(regex).expect("it is known now");
+        let known = self.expressions.get_mut(regex).expect("the regex has an entry after its result is applied");
         (known.looked_up_ms, known.again) = (is_of_now.then_some(turn.context.now_ms), Again::No);
         changed
     }
 
-    /// An expression that nobody has is not kept.
+    /// Deletes the entry of `regex` if no member uses it any more.
     pub(super) fn drop_regex(&mut self, turn: &mut Turn<'_, '_>, regex: &str) {
         let is_used = self.members.values().any(|member| member.metadata.regex.as_deref() == Some(regex));
         if !is_used && self.expressions.contains_key(regex) {
@@ -209,10 +212,10 @@ impl ConsumerGroup {
     }
 }
 
-/// Whether a member may have the expression that was looked up for it, if one was.
+/// Checks that the regex lookup for a heartbeat, if there was one, succeeded.
 ///
 /// # Errors
-/// Why it may not.
+/// INVALID_REGULAR_EXPRESSION, with the reason.
 pub(crate) fn check_regex(looked_up: Option<&LookedUp>) -> Result<(), Failure> {
     match looked_up {
         Some(LookedUp { regex, topics: Err(why), .. }) => fail(

@@ -1,18 +1,17 @@
-//! A member's way from what it has to what it is to have (KIP-848).
+//! Reconciliation: moves a member from its current assignment to its target assignment (KIP-848).
 //!
-//! ```text
-//! Stable ──a new target takes partitions away──▶ UnrevokedPartitions ──the member has given them up──┐
-//!   ▲  └──a new target gives partitions──▶ UnreleasedPartitions ◀──others still have some of them────┤
-//!   └──────────────── everything of the target is there ─────────────────────────────────────────────┘
-//! ```
+//! - If the target removes partitions, the member is in `UnrevokedPartitions` until it reports that it no longer owns
+//!   them.
+//! - If the target adds partitions that other members still own, the member is then in `UnreleasedPartitions`.
+//! - Once the member has its whole target, it is `Stable`.
 //!
-//! Invariant: a partition is added only if it is free, that is, no member has it or has yet to give it up.
+//! Invariant: a partition is added only if it is free, that is, neither assigned to nor being revoked by any member.
 
 use super::{Assignment, Current, MemberState};
 use crate::protocol::Uuid;
 
-/// Where the member goes next from `current`, towards `target` of `target_epoch`; `None` if it stays. `owned`
-/// is what it says that it has, if it says so; `is_free` tells whether nobody has a partition.
+/// Returns the member's next assignment on the way to `target`, or `None` if nothing changes. `owned` holds the
+/// partitions that the member reports, if any. `is_free` returns true for a partition without an owner.
 pub(crate) fn next(
     current: &Current,
     target_epoch: i32,
@@ -30,7 +29,7 @@ pub(crate) fn next(
             if overlaps(&current.revoking, owned) {
                 return None;
             }
-            // What it had to give up is free only with the record of this step.
+            // The revoked partitions become free only when this step's record is applied.
             towards(current, current.epoch + 1, target_epoch, target, Some(owned), is_free)
         }
     };
@@ -80,7 +79,7 @@ fn towards(
     step(target_epoch, state, assigned, Assignment::new())
 }
 
-/// Whether they have a partition in common.
+/// Returns true if the two assignments have a partition in common.
 pub(crate) fn overlaps(some: &Assignment, other: &Assignment) -> bool {
     let topic = |(topic, partitions): (&Uuid, &std::collections::BTreeSet<i32>)| {
         other.get(topic).is_some_and(|others| !others.is_disjoint(partitions))
@@ -88,7 +87,7 @@ pub(crate) fn overlaps(some: &Assignment, other: &Assignment) -> bool {
     some.iter().any(topic)
 }
 
-/// Whether all of `some` is in `other`.
+/// Returns true if every partition of `some` is also in `other`.
 pub(crate) fn is_within(some: &Assignment, other: &Assignment) -> bool {
     some.iter().all(|(topic, partitions)| other.get(topic).is_some_and(|others| partitions.is_subset(others)))
 }

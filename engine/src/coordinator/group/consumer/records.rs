@@ -1,6 +1,6 @@
-//! The records of a consumer group: each change of its state is one, and nothing else changes what it keeps.
+//! The log records of a consumer group. Every change to the group's persistent state is one record.
 //!
-//! Invariant: what is decided and what is replayed goes through [`ConsumerGroup::apply`] alike.
+//! Invariant: live changes and replayed records both go through [`ConsumerGroup::apply`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ impl_change_codec! {
 /// The state changes that only consumer groups have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ConsumerChange {
-    /// The topics that a regular expression stands for, and since when, in ms since 1970.
+    /// Sets the topics that match a regex, with the time of resolution in milliseconds since the Unix epoch.
     Regex(String, BTreeSet<String>, i64),
-    /// Nobody uses the expression.
+    /// Deletes a regex that no member uses.
     RegexEnd(String),
 }
 
@@ -120,7 +120,7 @@ fn metadata_value(metadata: &Metadata) -> ConsumerGroupMemberMetadataValue<'_> {
 }
 
 fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> Metadata {
-    // Each member of the classic protocol has named some protocols; a record that somebody else wrote may not.
+    // A classic member always has protocols, but a record from another writer may list none.
     let classic = value.classic_member_metadata.as_ref().filter(|classic| !classic.supported_protocols.is_empty());
     let classic = classic.map(|classic| ClassicMetadata {
         session_timeout_ms: classic.session_timeout_ms,
@@ -172,14 +172,14 @@ fn current_of(value: ConsumerGroupCurrentMemberAssignmentValue) -> Current {
 }
 
 impl ConsumerGroup {
-    /// Makes the change.
+    /// Applies a change to the in-memory state.
     pub(crate) fn apply(&mut self, change: Change) {
         match change {
             Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
-            // Whoever holds the group removes it.
+            // The coordinator removes the group itself.
             Change::GroupEnd => {}
             Change::Member(id, metadata) => {
-                // A member may come back under another instance id: the former one is free then.
+                // A member may return with a different instance id, which releases the former one.
                 let former = self.members.get(&id).and_then(|member| member.metadata.instance_id.clone());
                 if let Some(former) = former.filter(|former| self.instances.get(former) == Some(&id)) {
                     self.instances.remove(&former);
@@ -214,8 +214,9 @@ impl ConsumerGroup {
         }
     }
 
-    /// Puts the records of its state into the step: what concerns the group as a whole, then members by id, those
-    /// after `after` if it was written up to there. The last member that is written if there are more.
+    /// Adds the group's snapshot records to `step`: first the group-level records, then the members in id order.
+    /// Resumes after member `after`, if given. Returns the last member written if `chunk` filled up, or `None` when the
+    /// group is complete.
     pub(in crate::coordinator) fn write_anew(
         &self,
         after: Option<&str>,
@@ -235,7 +236,7 @@ impl ConsumerGroup {
         snapshot_members(&self.members, &self.targets, after, piece, member_state, push)
     }
 
-    /// About what the records of its state take, in bytes.
+    /// Returns the estimated size of the group's records, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         let text = |text: &Option<String>| text.as_ref().map_or(0, String::len);
         let members = self.members.values().map(|member| {
@@ -259,7 +260,7 @@ impl ConsumerGroup {
             as u64
     }
 
-    /// The member holds this now, and nothing else.
+    /// Replaces a member's current assignment and updates the index of partition owners.
     fn hold(&mut self, id: &str, current: Current) {
         let Some(member) = self.members.get_mut(id) else { return };
         let before = std::mem::replace(&mut member.current, current);

@@ -1,20 +1,22 @@
-//! Which member of a share group reads which partitions: the assignor `simple` (KIP-932).
+//! The `simple` assignor for share groups (KIP-932).
 //!
-//! A pure function of what members may read and of the present targets. Invariants: each partition that anybody may
-//! read has a reader, and each member that may read anything reads something. Each member has a partition of its
-//! own by the hash of its id; what then has no reader goes round, to those who read it already first.
+//! It is a pure function of each member's eligible partitions and the current targets. Each member first gets one
+//! partition chosen by the hash of its id. The other partitions stay with their current members up to an even share,
+//! and the rest go to the least loaded members.
+//!
+//! Invariants: every eligible partition is assigned, and every member with an eligible partition gets at least one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::coordinator::group::assignor::Assignment;
 use crate::protocol::Uuid;
 
-/// Its name.
+/// The assignor name reported by ShareGroupDescribe.
 pub(crate) const NAME: &str = "simple";
 
 type Partition = (Uuid, i32);
 
-/// Everybody's partitions, by what each may read and has until now.
+/// Returns each member's new target assignment, given its `eligible` partitions and its `current` target.
 pub(crate) fn assign(
     wanted: &BTreeMap<String, Assignment>,
     now: &BTreeMap<String, Assignment>,
@@ -27,7 +29,7 @@ pub(crate) fn assign(
     let mut read: BTreeSet<Partition> = BTreeSet::new();
     for (id, partitions) in readable.iter().filter(|(_, partitions)| !partitions.is_empty()) {
         let at = java_hash(id).wrapping_rem(partitions.len() as i32).unsigned_abs() as usize;
-        let own = *partitions.iter().nth(at).expect("a remainder is within");
+        let own = *partitions.iter().nth(at).expect("the hash remainder is a valid partition index");
         assigned.entry(id).or_default().insert(own);
         read.insert(own);
     }
@@ -45,7 +47,7 @@ pub(crate) fn assign(
     for partition in all.difference(&read) {
         let readers = readable.iter().filter(|(_, partitions)| partitions.contains(partition)).map(|(id, _)| *id);
         let least = readers.min_by_key(|id| (assigned.get(id).map_or(0, BTreeSet::len), *id));
-        let least = least.expect("somebody may read it");
+        let least = least.expect("every partition has an eligible member");
         assigned.entry(least).or_default().insert(*partition);
     }
     let mut of = |id: &str| {
@@ -86,11 +88,11 @@ mod tests {
     fn check(wanted: &BTreeMap<String, Assignment>, assigned: &BTreeMap<String, Assignment>) {
         let read: BTreeSet<Partition> = assigned.values().flat_map(flat).collect();
         let all: BTreeSet<Partition> = wanted.values().flat_map(flat).collect();
-        assert_eq!(read, all, "each partition has a reader");
+        assert_eq!(read, all, "every partition is assigned");
         for (id, topics) in assigned {
             let may_read: BTreeSet<Partition> = flat(&wanted[id]).collect();
-            assert!(flat(topics).all(|partition| may_read.contains(&partition)), "{id} reads what it may not");
-            assert!(may_read.is_empty() || !topics.is_empty(), "{id} reads nothing");
+            assert!(flat(topics).all(|partition| may_read.contains(&partition)), "{id} was assigned an ineligible partition");
+            assert!(may_read.is_empty() || !topics.is_empty(), "{id} was assigned no partitions");
         }
     }
 
@@ -108,7 +110,7 @@ mod tests {
         let first = assign(&wanted, &BTreeMap::new());
         check(&wanted, &first);
         assert_eq!(sizes(&first), [3, 3]);
-        assert_eq!(assign(&wanted, &first), first, "nothing moves without a reason");
+        assert_eq!(assign(&wanted, &first), first, "the assignment is stable when nothing changes");
         let more = members(&["a", "b", "c"], &topics(&[(1, 6)]));
         let second = assign(&more, &first);
         check(&more, &second);

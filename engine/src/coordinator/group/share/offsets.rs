@@ -1,8 +1,8 @@
-//! What the share coordinator knows of a share group's partitions, as the group keeps account of it.
+//! Tracks which of a share group's partitions have state in the share coordinator.
 //!
-//! A step here is the first or the last of several: between them whoever drives the machine asks the share
-//! coordinators. Whatever lies between, the account says so: a partition is initializing, initialized, or its
-//! topic's offsets are being deleted; what was left half done is done again.
+//! Creating or deleting that state takes three steps: the group records its intent, the driver calls the share
+//! coordinators, and the group records the result. Each partition is marked as initializing, initialized or being
+//! deleted, so that an interrupted operation can be retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,54 +16,55 @@ use crate::protocol::messages::alter_share_group_offsets::{
 use crate::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
 use crate::protocol::{ErrorCode, Uuid};
 
-/// How long partitions may be initializing before that is begun anew, in milliseconds (twice
-/// `offsets.commit.timeout.ms`, as Kafka has it).
+/// How long partitions may stay initializing before the initialization is retried, in milliseconds. As in Kafka, this
+/// is twice `offsets.commit.timeout.ms`.
 const RETRY_MS: u64 = 10_000;
-/// What Kafka says of a topic or partition that is not there.
+/// Kafka's error message for an unknown topic or partition.
 const NOT_HOSTED: &str = "This server does not host this topic-partition.";
 
 /// A topic and some of its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct TopicPartitions {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// The partitions.
+    /// The partition indexes.
     pub partitions: BTreeSet<i32>,
-    /// Since when, on the clock of deadlines; not recorded, so that after a load it is long ago.
+    /// Monotonic time at which initialization started. Not persisted: after replay it is `None`, which allows an
+    /// immediate retry.
     pub since_ms: Option<u64>,
 }
 
-/// Partitions by what the share coordinator knows of them.
+/// A share group's partitions, by the status of their state in the share coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct StatePartitions {
-    /// It is being told.
+    /// Partitions whose initialization was requested but is not confirmed.
     pub initializing: BTreeMap<Uuid, TopicPartitions>,
-    /// It knows.
+    /// Partitions whose state exists in the share coordinator.
     pub initialized: BTreeMap<Uuid, TopicPartitions>,
-    /// It is being told to forget; with the topics' names.
+    /// Ids and names of the topics whose state is being deleted.
     pub deleting: BTreeMap<Uuid, String>,
 }
 
-/// What the share coordinator is to be told: begin these.
+/// The share partitions whose state the share coordinator must initialize.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialization {
-    /// The epoch of their state.
+    /// The state epoch to give the partitions.
     pub state_epoch: i32,
-    /// Partitions with their start offsets, −1 for what the leader chooses.
+    /// Start offsets by topic id and partition. −1 lets the partition leader choose.
     pub partitions: BTreeMap<Uuid, BTreeMap<i32, i64>>,
 }
 
-/// What the share coordinator is to forget.
+/// The share partitions whose state the share coordinator must delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Forgotten {
-    /// The group's epoch. What members that come later have begun anew has a greater one, and stays.
+    /// The group epoch at the time of deletion. State initialized by later members has a higher epoch and is kept.
     pub epoch: i32,
-    /// The partitions.
+    /// The partitions whose state is deleted.
     pub partitions: Assignment,
 }
 
 impl StatePartitions {
-    /// What members of these topics may read.
+    /// Returns the initialized partitions of the topics in `names`. Only these may be assigned.
     pub(crate) fn readable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;
@@ -72,7 +73,7 @@ impl StatePartitions {
         wanted.collect()
     }
 
-    /// The same without topics that are gone, if any are.
+    /// Returns a copy without deleted topics, or `None` if all topics still exist.
     pub(crate) fn without_missing(&self, topics: &Topics) -> Option<StatePartitions> {
         let is_there = |id: &Uuid| topics.name(*id).is_some();
         let mut left = self.clone();
@@ -100,9 +101,10 @@ fn remove(from: &mut BTreeMap<Uuid, TopicPartitions>, topic: Uuid, partitions: &
     }
 }
 
-/// Beginning.
+/// Initialization of share partition state.
 impl ShareGroup {
-    /// Partitions of members' topics that the share coordinator does not know yet.
+    /// Marks subscribed partitions that have no share state as initializing, and returns them. Returns `None` if there
+    /// are none.
     pub(super) fn initialize_new(&mut self, turn: &mut Turn<'_, '_>) -> Option<Initialization> {
         let now_ms = turn.context.now_ms;
         let mut after = self.partitions.clone().unwrap_or_default();
@@ -129,12 +131,12 @@ impl ShareGroup {
         Some(Initialization { state_epoch: self.epoch, partitions })
     }
 
-    /// The share coordinator knows these now; or it could not be told, and they will be begun anew.
+    /// Records the result of initializing `partitions`. After a failure, a later heartbeat retries.
     pub(crate) fn initialized(&mut self, turn: &mut Turn<'_, '_>, partitions: &Assignment, succeeded: bool) {
         let Some(mut after) = self.partitions.clone() else { return };
         for (topic, partitions) in partitions {
             let Some(name) = turn.context.topics.name(*topic) else { continue };
-            // What was taken back meanwhile is not known after all.
+            // Partitions whose initialization was cancelled in the meantime stay uninitialized.
             let begun = after.initializing.get(topic).map(|known| known.partitions.clone()).unwrap_or_default();
             remove(&mut after.initializing, *topic, partitions);
             if succeeded {
@@ -151,17 +153,17 @@ impl ShareGroup {
         }
     }
 
-    /// Partitions that the share coordinator knows.
+    /// Returns the partitions whose state exists in the share coordinator.
     pub(crate) fn initialized_partitions(&self) -> Assignment {
         let known = self.partitions.iter().flat_map(|known| &known.initialized);
         known.map(|(topic, known)| (*topic, known.partitions.clone())).collect()
     }
 
-    /// New start offsets for a group without members: what is answered if the share coordinator takes them, and what
-    /// it is to be told.
+    /// Starts AlterShareGroupOffsets. Returns the response to send on success and the initialization for the share
+    /// coordinator.
     ///
     /// # Errors
-    /// NON_EMPTY_GROUP.
+    /// NON_EMPTY_GROUP if the group has members.
     pub(crate) fn alter_offsets(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -208,13 +210,13 @@ impl ShareGroup {
     }
 }
 
-/// Forgetting.
+/// Deletion of share partition state.
 impl ShareGroup {
-    /// The offsets of topics go, of a group without members: answers for what has none, and what the share
-    /// coordinator is to forget.
+    /// Starts DeleteShareGroupOffsets. Returns error responses for topics without offsets, and the state that the share
+    /// coordinator must delete.
     ///
     /// # Errors
-    /// NON_EMPTY_GROUP.
+    /// NON_EMPTY_GROUP if the group has members.
     pub(crate) fn begin_delete_offsets(
         &mut self,
         turn: &mut Turn<'_, '_>,
@@ -254,7 +256,7 @@ impl ShareGroup {
         Ok((refused, Forgotten { epoch: self.epoch, partitions: forgotten }))
     }
 
-    /// The share coordinator has forgotten all it knew of these topics.
+    /// Records that the share coordinator has deleted the state of `topics`.
     pub(crate) fn finish_delete_offsets(&mut self, turn: &mut Turn<'_, '_>, topics: &BTreeSet<Uuid>) {
         let Some(mut after) = self.partitions.clone() else { return };
         after.deleting.retain(|id, _| !topics.contains(id));
@@ -263,10 +265,10 @@ impl ShareGroup {
         }
     }
 
-    /// The group goes, if it has no members: what the share coordinator is to forget first.
+    /// Starts deleting the group. Returns the state that the share coordinator must delete first.
     ///
     /// # Errors
-    /// NON_EMPTY_GROUP.
+    /// NON_EMPTY_GROUP if the group has members.
     pub(crate) fn begin_delete(&mut self, turn: &mut Turn<'_, '_>) -> Result<Forgotten, ErrorCode> {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);

@@ -1,6 +1,6 @@
-//! The records of a share group: each change of its state is one, and nothing else changes what it keeps.
+//! The log records of a share group. Every change to the group's persistent state is one record.
 //!
-//! Invariant: what is decided and what is replayed goes through [`ShareGroup::apply`] alike.
+//! Invariant: live changes and replayed records both go through [`ShareGroup::apply`].
 //!
 //! [`ShareGroup::apply`]: super::ShareGroup::apply
 
@@ -47,9 +47,9 @@ impl_change_codec! {
 /// The state changes that only share groups have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShareChange {
-    /// What the share coordinator knows of.
+    /// Sets the list of partitions that have state in the share coordinator.
     Partitions(StatePartitions),
-    /// It knows nothing.
+    /// Deletes the list of partitions that have state in the share coordinator.
     PartitionsEnd,
 }
 
@@ -103,7 +103,7 @@ fn current_value(current: &Current) -> ShareGroupCurrentMemberAssignmentValue {
     ShareGroupCurrentMemberAssignmentValue {
         member_epoch: current.epoch,
         previous_member_epoch: current.previous_epoch,
-        // Kafka's members of share groups are always stable.
+        // As in Kafka, share group members are always in the stable state.
         state: 0,
         assigned_partitions: current.assigned.iter().map(topic).collect(),
     }
@@ -153,10 +153,11 @@ fn partitions_of(value: &ShareGroupStatePartitionMetadataValue<'_>) -> StatePart
     }
 }
 
-/// The state, written anew.
+/// Snapshots.
 impl ShareGroup {
-    /// Puts the records of its state into the step: what concerns the group as a whole, then members by id, those
-    /// after `after` if it was written up to there. The last member that is written if there are more.
+    /// Adds the group's snapshot records to `step`: first the group-level records, then the members in id order.
+    /// Resumes after member `after`, if given. Returns the last member written if `chunk` filled up, or `None` when the
+    /// group is complete.
     pub(in crate::coordinator) fn write_anew(
         &self,
         after: Option<&str>,
@@ -175,7 +176,7 @@ impl ShareGroup {
         snapshot_members(&self.members, &self.targets, after, piece, member_state, push)
     }
 
-    /// About what the records of its state take, in bytes.
+    /// Returns the estimated size of the group's records, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         let members = self.members.values().map(|member| {
             let Metadata { rack_id, client, subscribed } = &member.metadata;

@@ -1,4 +1,4 @@
-//! What the group coordinator is asked about share groups, and how they are found for it.
+//! The share group requests of the group coordinator, and their routing to the group.
 
 use std::collections::BTreeSet;
 
@@ -18,70 +18,70 @@ use crate::protocol::messages::share_group_describe::DescribedGroup;
 use crate::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use crate::protocol::{ErrorCode, Uuid};
 
-/// What is asked about share groups.
+/// A share group request to the group coordinator.
 #[derive(Debug)]
 pub enum ShareGroupRequest {
-    /// A member lives, joins or leaves.
+    /// ShareGroupHeartbeat: a member joins, leaves or keeps its session alive.
     Heartbeat {
-        /// The request.
+        /// The decoded request.
         request: ShareGroupHeartbeatRequest<'static>,
-        /// Who asks.
+        /// The client that sent the request.
         client: Client,
     },
-    /// Groups are described, in this order.
+    /// ShareGroupDescribe for these group ids. The reply keeps their order.
     Describe(Vec<String>),
-    /// The share coordinators have been told of partitions, or could not be.
+    /// Reports the result of initializing partitions in the share coordinators.
     Initialized {
-        /// The group.
+        /// The group id.
         group: String,
-        /// The partitions.
+        /// The partitions whose initialization was attempted.
         partitions: Assignment,
-        /// Whether they have.
+        /// Whether the initialization succeeded.
         succeeded: bool,
     },
-    /// Which partitions the share coordinators know of.
+    /// Lists the initialized partitions of the group with this id.
     Partitions(String),
-    /// A group without members gets other start offsets.
+    /// Starts AlterShareGroupOffsets, which sets new start offsets for an empty group.
     AlterOffsets {
-        /// The group.
+        /// The group id.
         group: String,
-        /// Topics, partitions and offsets.
+        /// The new start offsets, by topic and partition.
         topics: Vec<AlterShareGroupOffsetsRequestTopic<'static>>,
     },
-    /// A group without members loses its offsets of these topics.
+    /// Starts DeleteShareGroupOffsets, which deletes an empty group's offsets for some topics.
     BeginDeleteOffsets {
-        /// The group.
+        /// The group id.
         group: String,
-        /// The topics' names.
+        /// The names of the topics whose offsets are deleted.
         topics: Vec<String>,
     },
-    /// The share coordinators have forgotten these topics' partitions.
+    /// Reports that the share coordinators have deleted the state of these topics.
     FinishDeleteOffsets {
-        /// The group.
+        /// The group id.
         group: String,
-        /// The topics.
+        /// The ids of the topics whose state was deleted.
         topics: BTreeSet<Uuid>,
     },
-    /// These are about to be deleted; those that are no share groups, or not there, have nothing to forget.
+    /// Prepares these groups for DeleteGroups. Unknown groups and other group types have no share state to delete.
     BeginDelete(Vec<String>),
 }
 
-/// The answer to the request of the same name.
+/// The reply to a `ShareGroupRequest`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShareGroupReply {
-    /// To a heartbeat; and what the share coordinators are to be told.
+    /// The heartbeat response, and any partitions that the share coordinators must initialize.
     Heartbeat(ShareGroupHeartbeatResponse<'static>, Option<Initialization>),
-    /// One for each group.
+    /// One description per requested group.
     Describe(Vec<DescribedGroup<'static>>),
-    /// It is recorded.
+    /// The result reported by `Initialized` or `FinishDeleteOffsets` was recorded.
     Done,
-    /// The partitions.
+    /// The group's initialized partitions.
     Partitions(Assignment),
-    /// What is answered when the share coordinators have been told, and what they are to be told.
+    /// The response to send on success, and the initialization for the share coordinators.
     AlterOffsets(Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), Failure>),
-    /// Answers for topics that have nothing to delete, and what the share coordinators are to forget.
+    /// Error responses for topics without offsets, and the state that the share coordinators must delete.
     BeginDeleteOffsets(Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, Forgotten), Failure>),
-    /// What the share coordinators are to forget, for each group.
+    /// For each group, the state that the share coordinators must delete.
     BeginDelete(Vec<Result<Forgotten, ErrorCode>>),
 }
 
@@ -154,7 +154,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// What came of a request to a share group, if there is one.
+    /// Adds error messages to the result of a share group operation. `None` becomes GROUP_ID_NOT_FOUND.
     fn outcome<T>(&self, id: &str, result: Option<Result<T, ErrorCode>>) -> Result<T, Failure> {
         match result {
             Some(result) => result.map_err(|error| Failure(error, "The group is not empty.".to_owned())),

@@ -1,4 +1,4 @@
-//! The classic protocol.
+//! Tests of the classic group protocol.
 
 use super::*;
 use crate::protocol::data::GroupMetadataKey;
@@ -8,7 +8,7 @@ use crate::protocol::messages::txn_offset_commit::{
 };
 use crate::protocol::value::{encode_key, encode_value};
 
-/// A subscription to topic "t" as consumers write it, version 0.
+/// A serialized version 0 consumer subscription to topic "t".
 const SUBSCRIPTION: &[u8] = &[0, 0, 0, 0, 0, 1, 0, 1, b't', 0xff, 0xff, 0xff, 0xff];
 
 fn join_request(member: &str, instance: Option<&str>) -> JoinGroupRequest<'static> {
@@ -45,7 +45,7 @@ impl Bench {
         }
     }
 
-    /// An id for a new member.
+    /// Obtains a new member id through a join that fails with MEMBER_ID_REQUIRED.
     fn id(&mut self) -> String {
         let ticket = self.join("", None);
         let response = self.joined(ticket);
@@ -105,11 +105,11 @@ impl Bench {
         }
     }
 
-    /// A stable group of two; (leader, follower), generation 1.
+    /// Forms a stable group at generation 1. Returns the member ids of its leader and its follower.
     fn two(&mut self) -> (String, String) {
         let (a, b) = (self.id(), self.id());
         let (first, second) = (self.join(&a, None), self.join(&b, None));
-        assert!(self.reply(first).is_none(), "a new group waits for others");
+        assert!(self.reply(first).is_none(), "a new group waits for the initial rebalance delay");
         self.pass(3000 + 3000);
         let (first, second) = (self.joined(first), self.joined(second));
         assert_eq!((first.generation_id, second.generation_id), (1, 1));
@@ -139,7 +139,7 @@ fn a_static_member_that_leaves_no_time_for_a_rebalance_does_not_keep_the_coordin
     for member in [&a, &b] {
         bench.sync(1, member, &[(&a, b"A"), (&b, b"B")]);
     }
-    // The other one falls silent. The bench sees that each tick does what is due.
+    // The other member's session expires. The harness asserts that no tick leaves an expired deadline.
     bench.pass(60_000);
     let again = bench.join(&a, Some("patient"));
     bench.pass(2_000);
@@ -164,15 +164,15 @@ fn a_record_that_names_a_member_twice_is_of_a_group_that_can_be_joined() {
         members: vec![member("one"), member("two")],
         ..Default::default()
     };
-    let key = encode_key(&GroupMetadataKey { group: "g".into() }).expect("a short name");
-    let value = encode_value(&value, 3).expect("short names");
+    let key = encode_key(&GroupMetadataKey { group: "g".into() }).expect("the group key encodes");
+    let value = encode_value(&value, 3).expect("the group value encodes");
     let mut bench = Bench::new();
     bench.log.push((None, Record { key, value: Some(value) }));
     bench.restart();
     for instance in ["one", "one", "two", "one", "two", "two"] {
         let ticket = bench.join("", Some(instance));
         bench.pass(3_000);
-        // Who comes first waits for the other.
+        // The first member to join may still be waiting for the other.
         let joined = bench.reply(ticket);
         assert!(!matches!(joined, Some(Reply::Refused(_))), "{joined:?}");
     }
@@ -190,7 +190,7 @@ fn two_members_join_sync_and_live() {
     assert_eq!(bench.heartbeat(1, "who"), ErrorCode::UnknownMemberId);
     let Reply::Group(GroupReply::Describe(groups)) = bench.ask(GroupRequest::Describe(vec!["g".into(), "no".into()]))
     else {
-        panic!("groups are described")
+        panic!("expected a Describe reply")
     };
     assert_eq!((&*groups[0].group_state, &*groups[0].protocol_data, groups[0].members.len()), ("Stable", "range", 2));
     assert_eq!(groups[0].members[0].member_metadata, SUBSCRIPTION);
@@ -207,8 +207,8 @@ fn a_leave_and_a_lost_member_make_a_new_generation() {
     let late = bench.sync(1, &a, &[]);
     assert_eq!(bench.synced(late).0, ErrorCode::RebalanceInProgress);
     let again = bench.join(&a, None);
-    assert_eq!(bench.joined(again).generation_id, 2, "all who are left have joined");
-    // It does not sync, nor heartbeat: after the rebalance timeout nobody is left.
+    assert_eq!(bench.joined(again).generation_id, 2, "the rebalance completes once the remaining member rejoins");
+    // The member neither syncs nor heartbeats, so the group is empty after the rebalance timeout.
     bench.pass(60_000);
     assert_eq!(bench.heartbeat(2, &a), ErrorCode::UnknownMemberId);
     assert_eq!(bench.listed(), [("g".into(), "Empty".into(), "classic".into())]);
@@ -223,11 +223,11 @@ fn a_rebalance_goes_on_without_whoever_does_not_join_in_time() {
     let mut bench = Bench::new();
     let (a, b) = bench.two();
     let again = bench.join(&a, None);
-    assert!(bench.reply(again).is_none(), "b is waited for");
+    assert!(bench.reply(again).is_none(), "the join waits for member b");
     bench.pass(9_000);
     assert_eq!(bench.heartbeat(1, &b), ErrorCode::RebalanceInProgress);
     bench.pass(9_000);
-    assert!(bench.reply(again).is_none(), "b lives");
+    assert!(bench.reply(again).is_none(), "the join still waits because member b sent a heartbeat");
     bench.pass(60_000);
     let response = bench.joined(again);
     assert_eq!((response.generation_id, response.members.len()), (2, 1));
@@ -245,7 +245,7 @@ fn a_restart_brings_back_the_last_complete_generation() {
     let again = bench.sync(1, &b, &[]);
     assert_eq!(bench.synced(again), (ErrorCode::None, b"B".to_vec()));
     assert_eq!(bench.committed("g"), (42, ErrorCode::None));
-    // Sessions begin anew, and end.
+    // Sessions restart with the coordinator and then expire.
     bench.pass(10_000);
     assert_eq!(bench.heartbeat(1, &a), ErrorCode::UnknownMemberId);
 }
@@ -264,7 +264,7 @@ fn a_static_member_that_comes_back_takes_its_own_place() {
     let back = bench.join("", Some("i"));
     let back = bench.joined(back);
     assert_eq!((back.generation_id, back.skip_assignment, back.members.len()), (1, true, 1));
-    assert_eq!(bench.records(), records + 1, "the new id is kept before it is told");
+    assert_eq!(bench.records(), records + 1, "the new member id is persisted before the response");
     let new = back.member_id.into_owned();
     assert_ne!(new, old);
     let mut fenced = join_request(&old, Some("i"));
@@ -280,7 +280,7 @@ fn a_static_member_that_comes_back_takes_its_own_place() {
     assert_eq!(bench.listed()[0].1, "Empty");
 }
 
-/// It cannot heartbeat while its join waits for others.
+/// A member cannot heartbeat while its join is pending, so its session must not expire.
 #[test]
 fn a_static_member_that_joins_twice_is_waited_for_like_any_other() {
     let mut bench = Bench::new();
@@ -316,13 +316,13 @@ fn joins_that_are_wrong_leave_the_group_as_it_is() {
     for (request, expected) in cases {
         let ticket = bench.join_with(request, 9);
         assert_eq!(error(bench.joined(ticket).error_code), expected);
-        assert!(bench.listed().is_empty(), "no group is left behind by {expected:?}");
+        assert!(bench.listed().is_empty(), "a join rejected with {expected:?} must not create a group");
     }
     bench.two();
     let records = bench.records();
     let connect = JoinGroupRequest { protocol_type: "connect".into(), ..join_request("", None) };
     let ticket = bench.join_with(connect, 9);
-    // The size is looked at first.
+    // The group size is checked before the protocol type.
     assert_eq!(error(bench.joined(ticket).error_code), ErrorCode::GroupMaxSizeReached);
     assert_eq!((bench.records(), &*bench.listed()[0].1), (records, "Stable"));
 }
@@ -344,7 +344,7 @@ fn commits_follow_the_generation() {
     assert_eq!(bench.commit("g", 3, "m", 1), ErrorCode::GroupIdNotFound);
     let request = GroupRequest::Commit { request: commit_request("g", 3, "m", 1), version: 8 };
     assert_eq!(bench.ask(request), Reply::Refused(ErrorCode::IllegalGeneration));
-    assert_eq!(bench.commit("g", -1, "", 7), ErrorCode::None, "a group without members takes anybody's");
+    assert_eq!(bench.commit("g", -1, "", 7), ErrorCode::None, "an empty group accepts commits from non-members");
     let (a, b) = bench.two();
     assert_eq!(bench.committed("g"), (7, ErrorCode::None));
     assert_eq!(bench.commit("g", -1, "", 8), ErrorCode::UnknownMemberId);
@@ -360,7 +360,7 @@ fn commits_follow_the_generation() {
 #[test]
 fn metadata_is_as_long_as_java_counts_it() {
     let mut bench = Bench::new();
-    // A character outside of the basic plane is two units.
+    // A character outside the Basic Multilingual Plane takes two UTF-16 code units.
     for (character, most) in [("m", 4096), ("é", 4096), ("語", 4096), ("😀", 2048)] {
         for (length, error_code) in [(most, ErrorCode::None), (most + 1, ErrorCode::OffsetMetadataTooLarge)] {
             let metadata = character.repeat(length);
@@ -368,9 +368,9 @@ fn metadata_is_as_long_as_java_counts_it() {
             request.topics[0].partitions[0].committed_metadata = Some(metadata.clone().into());
             let Reply::Group(GroupReply::Commit(response)) = bench.ask(GroupRequest::Commit { request, version: 9 })
             else {
-                panic!("each partition has an answer")
+                panic!("expected a Commit reply")
             };
-            assert_eq!(error(response.topics[0].partitions[0].error_code), error_code, "{length} of {character}");
+            assert_eq!(error(response.topics[0].partitions[0].error_code), error_code, "metadata of {length} times {character}");
 
             let partition = TxnOffsetCommitRequestPartition {
                 committed_offset: 1,
@@ -388,9 +388,9 @@ fn metadata_is_as_long_as_java_counts_it() {
             let Reply::Group(GroupReply::CommitInTransaction(response)) =
                 bench.ask(GroupRequest::CommitInTransaction(request))
             else {
-                panic!("each partition has an answer")
+                panic!("expected a CommitInTransaction reply")
             };
-            assert_eq!(error(response.topics[0].partitions[0].error_code), error_code, "{length} of {character}");
+            assert_eq!(error(response.topics[0].partitions[0].error_code), error_code, "metadata of {length} times {character}");
         }
     }
 }
@@ -431,8 +431,8 @@ fn offsets_expire_when_nobody_is_there_for_long() {
         bench.heartbeat(1, &a);
         bench.heartbeat(1, &b);
     }
-    assert_eq!((bench.committed("g").0, bench.committed("simple").0), (5, -1), "whoever reads keeps its offsets");
-    assert_eq!(bench.listed().len(), 1, "a group that had nothing else is gone");
+    assert_eq!((bench.committed("g").0, bench.committed("simple").0), (5, -1), "only offsets of subscribed topics are retained");
+    assert_eq!(bench.listed().len(), 1, "a group without members is deleted with its last offset");
     bench.pass(2_000_000);
     assert_eq!(bench.committed("g").0, -1);
     bench.restart();
@@ -459,10 +459,10 @@ fn offsets_of_a_topic_go_also_if_there_is_another_of_its_name() {
         bench.step(|coordinator, context| coordinator.topics_changed(context, Some(&gone)));
     };
     gone(&mut bench, 9);
-    assert_eq!(bench.committed("g").0, 5, "the one before it is gone, which is told late");
+    assert_eq!(bench.committed("g").0, 5, "deleting an earlier topic of the same name keeps the offset");
     gone(&mut bench, 1);
     assert_eq!(bench.committed("g").0, -1);
-    // After a restart nobody knows of which topic they are, but that there is another one now does.
+    // After a restart an offset's topic id is unknown, so any deletion of that name removes it.
     bench.commit("g", -1, "", 6);
     bench.restart();
     gone(&mut bench, 1);
@@ -487,7 +487,7 @@ fn nothing_expires_while_the_clock_is_doubtful() {
     assert_eq!(bench.committed("g").0, -1);
 }
 
-/// The id that is made of it did not fit into the group's record, and the broker ended.
+/// Regression test: the generated member id did not fit in the group's record, which crashed the broker.
 #[test]
 fn a_name_as_long_as_a_text_may_be_becomes_a_member_id() {
     let mut bench = Bench::new();
@@ -520,8 +520,8 @@ fn a_group_that_no_record_can_hold_goes_on_without_it() {
     let (second, first) = (bench.sync(generation, &follower, &[]), bench.sync(generation, &leader, &[(&leader, b"a")]));
     assert_eq!(bench.synced(first).0, ErrorCode::UnknownServerError);
     assert_eq!(bench.synced(second).0, ErrorCode::UnknownServerError);
-    assert_eq!(bench.records(), records, "nothing is recorded");
-    // The members join again, with less.
+    assert_eq!(bench.records(), records, "no record is written for an oversized group");
+    // The members rejoin with smaller metadata.
     let (first, second) = (bench.join_with(rejoin(&leader, 500), 9), bench.join(&follower, None));
     let generation = bench.joined(first).generation_id;
     bench.joined(second);
@@ -542,7 +542,7 @@ fn without_room_members_live_and_what_needs_a_record_is_refused_and_leaves_nothi
     assert_eq!(bench.committed("g"), (7, ErrorCode::None));
     assert_eq!(bench.commit("g", 1, &leader, 8), ErrorCode::CoordinatorNotAvailable);
     assert_eq!(bench.commit("other", -1, "", 8), ErrorCode::CoordinatorNotAvailable);
-    assert_eq!(bench.listed().len(), 1, "no group is left of what was refused");
+    assert_eq!(bench.listed().len(), 1, "a rejected commit must not create a group");
     // A rebalance needs no record until its leader syncs.
     assert_eq!(bench.leave(&follower, None), ErrorCode::None);
     assert_eq!(bench.heartbeat(1, &leader), ErrorCode::RebalanceInProgress);

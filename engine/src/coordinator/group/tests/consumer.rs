@@ -1,4 +1,4 @@
-//! The consumer protocol, and the way between the protocols.
+//! Tests of the consumer protocol (KIP-848) and of migration between the group protocols.
 
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
@@ -8,13 +8,13 @@ use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
 const T: Uuid = Uuid([1; 16]);
 
-/// A client of the consumer protocol that does what it is told.
+/// A simulated consumer that follows the coordinator's assignments.
 #[derive(Debug, Clone, Default)]
 struct Consumer {
     id: String,
     instance: Option<String>,
     epoch: i32,
-    /// What it has.
+    /// The partitions that the consumer owns.
     owned: Assignment,
     topics: Vec<String>,
     regex: Option<String>,
@@ -51,7 +51,7 @@ impl Consumer {
         }
     }
 
-    /// Gives up first what it is not told to have, and takes the rest.
+    /// Adopts the epoch and assignment of a heartbeat response.
     fn obey(&mut self, response: &ConsumerGroupHeartbeatResponse<'_>) {
         self.epoch = response.member_epoch;
         if let Some(assignment) = &response.assignment {
@@ -89,7 +89,7 @@ impl Bench {
         error(response.error_code)
     }
 
-    /// Everybody heartbeats until nothing changes.
+    /// Sends heartbeats from all consumers and asserts that the group becomes stable.
     fn settle(&mut self, consumers: &mut [&mut Consumer]) {
         for _ in 0..20 {
             for consumer in consumers.iter_mut() {
@@ -114,17 +114,17 @@ fn partitions_move_when_their_owner_has_given_them_up() {
     assert_eq!(bench.beat(&mut a), ErrorCode::None);
     assert_eq!((a.epoch, a.owns()), (1, 6));
     assert_eq!(bench.beat(&mut b), ErrorCode::None);
-    assert_eq!((b.epoch, b.owns()), (2, 0), "all it is to have is still a's");
+    assert_eq!((b.epoch, b.owns()), (2, 0), "member a still owns all target partitions of member b");
     assert_eq!(bench.listed(), [("g".into(), "Reconciling".into(), "consumer".into())]);
     let before = a.owned.clone();
     let told = bench.heartbeat_with(a.request());
-    assert_eq!(told.member_epoch, 1, "it stays in its epoch until it has given up");
+    assert_eq!(told.member_epoch, 1, "a member keeps its epoch until it has revoked its partitions");
     let keeps: usize =
-        told.assignment.as_ref().expect("news").topic_partitions.iter().map(|t| t.partitions.len()).sum();
+        told.assignment.as_ref().expect("the response carries the new assignment").topic_partitions.iter().map(|t| t.partitions.len()).sum();
     assert_eq!(keeps, 3);
     assert_eq!(bench.beat(&mut b), ErrorCode::None);
-    assert_eq!(b.owns(), 0, "a still has them");
-    // a's answer was lost: it says once more what it has, and is told again only when that is less.
+    assert_eq!(b.owns(), 0, "member a has not revoked the partitions yet");
+    // The response to member a was lost. Its assignment is unchanged, so a plain heartbeat does not resend it.
     let again = bench.heartbeat_with(ConsumerGroupHeartbeatRequest { topic_partitions: None, ..a.request() });
     assert_eq!((again.member_epoch, again.assignment), (1, None));
     a.obey(&told);
@@ -150,9 +150,9 @@ fn a_restart_forgets_nothing() {
     assert_eq!(bench.described(), before);
     let (owned, epoch, records) = (a.owned.clone(), a.epoch, bench.records());
     assert_eq!(bench.beat(&mut a), ErrorCode::None);
-    assert_eq!((a.owned, a.epoch, bench.records()), (owned, epoch, records), "nothing moves");
+    assert_eq!((a.owned, a.epoch, bench.records()), (owned, epoch, records), "a restart changes no assignment and writes no record");
     assert_eq!(bench.committed("g"), (9, ErrorCode::None));
-    // Sessions begin anew, and end.
+    // Sessions restart with the coordinator and then expire.
     bench.pass(46_000);
     assert_eq!(bench.beat(&mut b), ErrorCode::UnknownMemberId);
     assert_eq!(bench.delete("g"), ErrorCode::None);
@@ -168,7 +168,7 @@ fn members_that_are_wrong_about_their_epoch_are_fenced() {
     let at = |a: &Consumer, epoch| ConsumerGroupHeartbeatRequest { member_epoch: epoch, ..a.request() };
     let request = at(&a, a.epoch + 1);
     assert_eq!(error(bench.heartbeat_with(request).error_code), ErrorCode::FencedMemberEpoch);
-    // The answer to its join was lost: it joins once more, with nothing.
+    // The join response was lost, so the member joins again without partitions.
     let lost = Consumer::new("a", &["t"]);
     assert_eq!(error(bench.heartbeat_with(lost.request()).error_code), ErrorCode::None);
     let stranger = Consumer { epoch: 1, ..Consumer::new("who", &["t"]) };
@@ -183,13 +183,13 @@ fn members_that_are_wrong_about_their_epoch_are_fenced() {
         ..Default::default()
     };
     let reply = bench.ask(GroupRequest::CommitInTransaction(in_transaction));
-    assert_eq!(reply, Reply::Refused(ErrorCode::IllegalGeneration), "the other one ends a producer");
+    assert_eq!(reply, Reply::Refused(ErrorCode::IllegalGeneration), "STALE_MEMBER_EPOCH would be fatal to a producer");
     assert_eq!(bench.commit("g", -1, "", 1), ErrorCode::UnknownMemberId);
     let commit = GroupRequest::Commit { request: commit_request("g", a.epoch, "a", 1), version: 8 };
     assert_eq!(bench.ask(commit), Reply::Refused(ErrorCode::UnsupportedVersion));
 }
 
-/// The broker ended when somebody took the first instance id, and again whenever the log was read.
+/// Regression test: reusing the first instance id crashed the broker, and so did every later log replay.
 #[test]
 fn a_member_that_comes_under_another_instance_id_frees_the_former_one() {
     let mut bench = Bench::new();
@@ -234,7 +234,7 @@ fn requests_that_are_wrong_leave_nothing_behind() {
     ];
     for (request, expected) in cases {
         assert_eq!(error(bench.heartbeat_with(request).error_code), expected);
-        assert!(bench.listed().is_empty() && bench.records() == 0, "nothing is left of {expected:?}");
+        assert!(bench.listed().is_empty() && bench.records() == 0, "a heartbeat rejected with {expected:?} must leave no state");
     }
 }
 
@@ -248,7 +248,7 @@ fn an_expression_follows_the_topics() {
     bench.topics = Topics::new([topic("t", 1, 6), topic("u", 2, 3), topic("xy", 3, 2), topic("__x", 4, 2)]);
     bench.step(|coordinator, context| coordinator.topics_changed(context, None));
     bench.settle(&mut [&mut a]);
-    assert_eq!(a.owns(), 10, "those of the internal topic too");
+    assert_eq!(a.owns(), 10, "the regex also matches the internal topic");
     bench.restart();
     bench.settle(&mut [&mut a]);
     let (epoch, owns) = (a.epoch, a.owns());
@@ -264,9 +264,9 @@ fn a_topic_that_comes_while_an_expression_is_looked_up_is_found_by_the_next_hear
     let mut a = Consumer { regex: Some(".*".to_owned()), ..Consumer::new("a", &[]) };
     let (request, client) = (a.request(), Client::default());
     let mut asked = GroupRequest::ConsumerHeartbeat { request, client, visible: Visible::default(), looked_up: None };
-    let (mut look_up, wait) = bench.coordinator.look_up(bench.now_ms, &asked).expect("nobody knows the expression");
+    let (mut look_up, wait) = bench.coordinator.look_up(bench.now_ms, &asked).expect("a new regex needs a lookup");
     assert_eq!(wait, Wait::First);
-    assert!((0..3).all(|_| look_up.go_on(&bench.topics)), "two topics are not all");
+    assert!((0..3).all(|_| look_up.go_on(&bench.topics)), "the lookup is still running after two topics");
     bench.topics.insert("early", TopicInfo { id: Uuid([3; 16]), partitions: 2 });
     while look_up.go_on(&bench.topics) {}
     if let GroupRequest::ConsumerHeartbeat { looked_up, .. } = &mut asked {
@@ -301,9 +301,9 @@ fn who_is_known_does_not_wait_until_an_expression_is_looked_up_again() {
         }
         look_up
     };
-    let (mut look_up, wait) = beat(&mut bench, &mut a).expect("topics have changed");
+    let (mut look_up, wait) = beat(&mut bench, &mut a).expect("a topic change triggers a regex refresh");
     assert_eq!((wait, a.owns()), (Wait::Beside, 6));
-    assert!(beat(&mut bench, &mut a).is_none(), "it is under way");
+    assert!(beat(&mut bench, &mut a).is_none(), "no second lookup starts while one is in progress");
     while look_up.go_on(&bench.topics) {}
     bench.coordinator.note_looked_up(look_up.finish());
     for _ in 0..3 {
@@ -324,10 +324,10 @@ fn an_expression_stands_for_topics_that_its_member_may_see() {
         consumer.obey(&response);
     };
     beat(&mut bench, &mut a, only_u());
-    assert_eq!(a.owns(), 3, "t is not its to see");
+    assert_eq!(a.owns(), 3, "topic t is not visible to the member");
 
-    // What it may see is asked again when topics change, and now and then; but only for a member that has the
-    // expression, and not at each heartbeat.
+    // Visibility is checked again on topic changes and periodically, but only for a member that uses the regex, and not
+    // on every heartbeat.
     beat(&mut bench, &mut a, Visible::default());
     assert_eq!(a.owns(), 3);
     bench.restart();
@@ -382,7 +382,7 @@ fn a_static_member_comes_back_to_what_it_had() {
     assert_eq!(bench.heartbeat_with(left).member_epoch, -2);
     let epoch = b.epoch;
     assert_eq!(bench.beat(&mut b), ErrorCode::None);
-    assert_eq!((b.epoch, b.owns()), (epoch, 3), "nobody moves");
+    assert_eq!((b.epoch, b.owns()), (epoch, 3), "a temporary leave does not change other assignments");
     assert_eq!(bench.beat(&mut again), ErrorCode::None);
     assert_eq!((again.epoch, &again.owned), (epoch, &a.owned));
     assert_eq!(bench.beat(&mut a), ErrorCode::FencedInstanceId);
@@ -410,8 +410,7 @@ fn whoever_does_not_give_up_in_time_is_out() {
     assert_eq!(b.owns(), 6);
 }
 
-/// Members come, go, change their minds, lose answers and are slow; the coordinator is restarted. Whatever
-/// happens, no partition is with two of them, as they see it.
+/// While the disk is full, heartbeats succeed, joins are rejected and session expiry is postponed.
 #[test]
 fn without_room_members_live_and_what_is_due_is_put_off() {
     let mut bench = Bench::new();
@@ -428,7 +427,7 @@ fn without_room_members_live_and_what_is_due_is_put_off() {
     });
     assert_eq!(bench.reply(ticket), Some(Reply::Refused(ErrorCode::CoordinatorNotAvailable)));
     assert_eq!(bench.described().members.len(), 1);
-    // Its session ends, which must be recorded.
+    // The member's session expires, but removing it needs a record.
     bench.now_ms += 1_000_000;
     bench.step(GroupCoordinator::tick);
     assert_eq!((bench.described().members.len(), bench.records()), (1, records));
@@ -480,14 +479,14 @@ fn no_partition_is_ever_with_two_members() {
                 3 => bench.restart(),
                 4 => bench.pass(random(3_000)),
                 5 if !consumers.is_empty() => {
-                    // An answer is lost.
+                    // Simulate a lost response.
                     bench.heartbeat_with(consumers[one].request());
                 }
                 _ if !consumers.is_empty() => {
                     let response = bench.heartbeat_with(consumers[one].request());
                     match error(response.error_code) {
                         ErrorCode::None => consumers[one].obey(&response),
-                        // It is out, stops reading, and would join anew.
+                        // The member was fenced: it drops its partitions and rejoins with a new id.
                         ErrorCode::FencedMemberEpoch | ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound => {
                             let id = format!("{}-again{step}", consumers[one].id);
                             let request =
@@ -505,7 +504,7 @@ fn no_partition_is_ever_with_two_members() {
             for consumer in &consumers {
                 for (topic, partitions) in &consumer.owned {
                     for partition in partitions {
-                        assert!(seen.insert((*topic, *partition)), "seed {seed}, step {step}: {partition} twice");
+                        assert!(seen.insert((*topic, *partition)), "seed {seed}, step {step}: partition {partition} has two owners");
                     }
                 }
             }
@@ -538,7 +537,7 @@ fn what_is_set_for_a_group_is_told_and_kept() {
 mod migration {
     use super::*;
 
-    /// A subscription to topic "t", version 1, which owns `partitions` of it.
+    /// Serializes a version 1 subscription to topic "t", with `partitions` as the owned partitions.
     fn subscription(partitions: &[i32]) -> Vec<u8> {
         let mut bytes = vec![0, 1, 0, 0, 0, 1, 0, 1, b't', 0xff, 0xff, 0xff, 0xff];
         bytes.extend([0, 0, 0, 1, 0, 1, b't']);
@@ -613,13 +612,13 @@ mod migration {
         let mut bench = Bench::new();
         let asked: Vec<_> = ["one", "two"].map(|instance| bench.send(join_as("", &[], Some(instance)))).into();
         bench.pass(6000);
-        let classic: Vec<_> = asked.into_iter().map(|ticket| joined(bench.reply(ticket).expect("joined"))).collect();
+        let classic: Vec<_> = asked.into_iter().map(|ticket| joined(bench.reply(ticket).expect("the join completed"))).collect();
         let ids: Vec<_> = classic.iter().map(|joined| joined.member_id.to_string()).collect();
         let shares = [(&*ids[0], assignment(&[0, 1, 2])), (&*ids[1], assignment(&[3, 4, 5]))];
         for id in &ids {
             bench.send(sync(id, 1, &shares));
         }
-        // Each is started again with the new protocol, and has not said that it leaves.
+        // Each member restarts with the consumer protocol, without leaving first.
         let mut all = Vec::new();
         for instance in ["one", "two"] {
             let instance = Some(instance.to_owned());
@@ -628,22 +627,22 @@ mod migration {
             assert_eq!(bench.beat(&mut new), ErrorCode::None);
             all.push(new);
         }
-        let [one, two] = &mut all[..] else { panic!("there are two") };
+        let [one, two] = &mut all[..] else { panic!("expected two consumers") };
         bench.settle(&mut [one, two]);
         assert_eq!((one.owns(), two.owns()), (3, 3));
-        // Nobody else is it from now on.
+        // The instance id now belongs to the new member.
         let mut third = Consumer { instance: Some("one".to_owned()), ..Consumer::new("third", &["t"]) };
         assert_eq!(bench.beat(&mut third), ErrorCode::UnreleasedInstanceId);
     }
 
-    /// What the classic group had yet to notice is in nobody's assignment.
+    /// Partitions that the classic group had not reassigned yet must be assigned after the upgrade.
     #[test]
     fn static_members_that_come_back_as_the_other_protocol_have_what_was_to_be_assigned_anew() {
         for has_grown in [false, true] {
             let mut bench = Bench::new();
             let asked = [Some("one"), Some("two"), None].map(|instance| bench.send(join_as("", &[], instance)));
             bench.pass(9000);
-            let joined = asked.map(|ticket| joined(bench.reply(ticket).expect("joined")));
+            let joined = asked.map(|ticket| joined(bench.reply(ticket).expect("the join completed")));
             let ids = joined.map(|joined| joined.member_id.to_string());
             let shares =
                 [(&*ids[0], assignment(&[0, 1])), (&*ids[1], assignment(&[2, 3])), (&*ids[2], assignment(&[4, 5]))];
@@ -662,7 +661,7 @@ mod migration {
             let (mut one, mut two) = (back("one"), back("two"));
             assert_eq!((bench.beat(&mut one), bench.beat(&mut two)), (ErrorCode::None, ErrorCode::None));
             bench.settle(&mut [&mut one, &mut two]);
-            assert_eq!(one.owns() + two.owns(), if has_grown { 8 } else { 6 }, "each partition has a reader");
+            assert_eq!(one.owns() + two.owns(), if has_grown { 8 } else { 6 }, "every partition is assigned");
         }
     }
 
@@ -671,12 +670,13 @@ mod migration {
         let mut bench = Bench::new();
         let first = bench.send(join("", &[]));
         bench.pass(3000);
-        let classic = joined(bench.reply(first).expect("it has joined")).member_id.into_owned();
+        let classic = joined(bench.reply(first).expect("the join completed")).member_id.into_owned();
         let all = assignment(&[0, 1, 2, 3, 4, 5]);
         bench.ask(sync(&classic, 1, &[(&classic, all)]));
         bench.commit("g", 1, &classic, 4);
 
-        // A consumer comes: the classic member stays, and gives up half when it joins again.
+        // A consumer-protocol member joins. The classic member stays, and revokes half of its partitions when it
+        // rejoins.
         let mut new = Consumer::new("new", &["t"]);
         assert_eq!(bench.beat(&mut new), ErrorCode::None);
         assert_eq!(bench.listed(), [("g".into(), "Reconciling".into(), "consumer".into())]);
@@ -685,10 +685,10 @@ mod migration {
         let told = Reply::Group(GroupReply::Heartbeat(ErrorCode::RebalanceInProgress));
         assert_eq!(bench.ask(heartbeat(&classic, 1)), told);
         let again = joined(bench.ask(join(&classic, &[0, 1, 2, 3, 4, 5])));
-        assert_eq!((again.error_code, again.generation_id), (0, 1), "it has yet to give up");
+        assert_eq!((again.error_code, again.generation_id), (0, 1), "the generation stays until the partitions are revoked");
         let Reply::Group(GroupReply::Sync(synced)) = bench.ask(sync(&classic, 1, &[])) else { panic!("synced") };
         assert_eq!(synced.assignment, assignment(&[0, 1, 2]));
-        assert_eq!(bench.ask(heartbeat(&classic, 1)), told, "it joins once more, with what it still has");
+        assert_eq!(bench.ask(heartbeat(&classic, 1)), told, "the member must rejoin to confirm the revocation");
         assert_eq!(joined(bench.ask(join(&classic, &[0, 1, 2]))).generation_id, 2);
         let Reply::Group(GroupReply::Sync(synced)) = bench.ask(sync(&classic, 2, &[])) else { panic!("synced") };
         assert_eq!(synced.assignment, assignment(&[0, 1, 2]));
@@ -698,11 +698,11 @@ mod migration {
         bench.restart();
         assert_eq!(bench.ask(heartbeat(&classic, 2)), Reply::Group(GroupReply::Heartbeat(ErrorCode::None)));
 
-        // The consumer leaves: the group is the classic member's again.
+        // The consumer-protocol member leaves, so the group is downgraded.
         let leave = ConsumerGroupHeartbeatRequest { member_epoch: -1, ..new.request() };
         assert_eq!(bench.heartbeat_with(leave).error_code, 0);
         assert_eq!(bench.listed(), [("g".into(), "PreparingRebalance".into(), "classic".into())]);
-        assert_eq!(bench.ask(heartbeat(&classic, 2)), told, "its generation is known: it gives nothing up");
+        assert_eq!(bench.ask(heartbeat(&classic, 2)), told, "the downgrade keeps the member's generation valid");
         let last = joined(bench.ask(join(&classic, &[0, 1, 2])));
         assert_eq!((last.error_code, last.generation_id, &*last.leader), (0, 3, classic.as_str()));
         bench.restart();
@@ -710,14 +710,14 @@ mod migration {
         assert_eq!(bench.committed("g").0, 4);
     }
 
-    /// Each of its members has a record of its own, and a classic group has one for all.
+    /// A consumer group has records per member, whereas a classic group must fit in one record.
     #[test]
     fn a_group_that_no_record_can_hold_stays_one_of_consumers() {
         for (largest_record, stays) in [(1 << 20, "classic"), (1_100, "consumer")] {
             let mut bench = Bench::new();
             let asked = [0, 1].map(|_| bench.send(join("", &[])));
             bench.pass(6000);
-            let ids = asked.map(|ticket| joined(bench.reply(ticket).expect("joined")).member_id.to_string());
+            let ids = asked.map(|ticket| joined(bench.reply(ticket).expect("the join completed")).member_id.to_string());
             let shares = [(&*ids[0], assignment(&[0, 1, 2])), (&*ids[1], assignment(&[3, 4, 5]))];
             for id in &ids {
                 bench.send(sync(id, 1, &shares));
@@ -729,18 +729,18 @@ mod migration {
             assert_eq!(bench.heartbeat_with(leave).error_code, 0);
             assert_eq!(bench.listed()[0].2, stays);
             let again = bench.send(join(&ids[0], &[0, 1, 2]));
-            assert_eq!(bench.reply(again).is_some(), stays == "consumer", "in a classic group it waits for the others");
+            assert_eq!(bench.reply(again).is_some(), stays == "consumer", "only a join to a classic group waits for the other members");
         }
     }
 
     #[test]
     fn a_group_that_is_no_consumers_group_stays_what_it_is() {
         let mut bench = Bench::new();
-        let GroupRequest::Join { mut request, version, client } = join("", &[]) else { panic!("a join") };
+        let GroupRequest::Join { mut request, version, client } = join("", &[]) else { panic!("expected a Join request") };
         request.protocol_type = "connect".into();
         let ticket = bench.send(GroupRequest::Join { request, version, client });
         bench.pass(3000);
-        bench.reply(ticket).expect("it has joined");
+        bench.reply(ticket).expect("the join completed");
         assert_eq!(bench.beat(&mut Consumer::new("new", &["t"])), ErrorCode::GroupIdNotFound);
         assert_eq!(bench.listed()[0].2, "classic");
     }

@@ -1,4 +1,5 @@
-//! What a load needs is what a pass has left in the log, wherever decisions came between its pieces.
+//! Tests that the log left after a snapshot restores the full state, however requests interleave with the snapshot's
+//! chunks.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +13,18 @@ const GROUPS: u64 = 6;
 const PARTITIONS: i32 = 4;
 const PRODUCERS: u64 = 3;
 
-/// An entry of the log.
+/// A record or transaction marker in the simulated log.
 #[derive(Debug, Clone)]
 enum Entry {
     Record(Option<Producer>, Record),
     Marker(i64, bool),
 }
 
-/// A coordinator over a log that is given up as it says.
+/// A coordinator with a log whose prefix is deleted as soon as the coordinator allows.
 struct World {
     coordinator: GroupCoordinator,
     log: BTreeMap<i64, Entry>,
-    /// All that was ever in it.
+    /// Every entry ever appended, including deleted ones.
     all: BTreeMap<i64, Entry>,
     topics: Topics,
     now_ms: u64,
@@ -38,7 +39,7 @@ fn replayed(log: &BTreeMap<i64, Entry>) -> GroupCoordinator {
         match entry {
             Entry::Record(producer, record) => coordinator
                 .replay(*offset, *producer, &record.key, record.value.as_deref())
-                .expect("own records are read"),
+                .expect("the coordinator can replay its own records"),
             Entry::Marker(producer_id, committed) => coordinator.transaction_ended(*producer_id, *committed),
         }
     }
@@ -153,8 +154,8 @@ impl World {
         self.ask(GroupRequest::CommitInTransaction(request));
     }
 
-    /// A load of the log that is left gives what one of all that ever was in it gives, whatever becomes of open
-    /// transactions; and that is what there is.
+    /// Asserts that replaying the pruned log gives the same state as replaying the full log, whether open transactions
+    /// commit or abort, and that this equals the live state.
     fn check(&mut self) {
         for committed in [true, false] {
             let [left, all] = [&self.log, &self.all].map(|log| {
@@ -171,7 +172,7 @@ impl World {
         assert_eq!(left, self.state(coordinator));
     }
 
-    /// The state's own records.
+    /// Returns the coordinator's state as snapshot records, for comparison.
     fn state(&self, mut coordinator: GroupCoordinator) -> BTreeMap<Bytes, Option<Bytes>> {
         let mut random = || 4;
         let mut context = Context {
@@ -209,7 +210,7 @@ fn what_a_pass_leaves_in_the_log_is_the_state() {
                 world.check();
             }
         }
-        assert!(world.gave_up > 5, "passes come to their end");
+        assert!(world.gave_up > 5, "several snapshots completed");
     }
 }
 
@@ -229,7 +230,7 @@ fn an_offset_of_a_transaction_that_began_before_a_pass_outlives_it() {
         }
     };
     pass(&mut world);
-    assert_eq!((world.gave_up, world.log.len()), (0, world.all.len()), "the open transaction holds the log");
+    assert_eq!((world.gave_up, world.log.len()), (0, world.all.len()), "the open transaction prevents log pruning");
     world.end_transaction(1, true);
     pass(&mut world);
     assert!(world.gave_up > 0);

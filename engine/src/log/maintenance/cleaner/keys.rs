@@ -1,8 +1,8 @@
-//! The latest offset of each key, in bounded memory.
+//! The compaction offset map: the latest offset of each key, in bounded memory.
 //!
-//! A key stands as 128 bits of SipHash under a secret that is drawn for each pass, so that nobody can choose keys that
-//! meet. (Kafka has MD5 there.) An entry takes 24 bytes. A table doubles when it is three quarters full; one that cannot is
-//! filled to seven eighths, for longer searches cost less than another pass.
+//! A key is represented by its 128-bit SipHash under a random per-pass secret, so clients cannot craft collisions
+//! (Kafka uses MD5). An entry takes 24 bytes. The table doubles when it is 3/4 full. If it cannot grow, it is filled to
+//! 7/8, because longer probes cost less than another pass.
 
 use std::hash::Hasher;
 
@@ -11,22 +11,23 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use crate::accounts::Reservation;
 use crate::io::Io;
 
-/// Entries that the first table has room for at least.
+/// Minimum number of slots in the initial table.
 const SMALLEST: usize = 1024;
-/// So many entries of an outgrown table are moved with each key that comes: it is empty long before the next one is outgrown, and
-/// no turn takes long.
+/// Slots migrated from the old table on each insert. Rehashing is incremental so that no insert blocks the core, and it
+/// finishes long before the next resize.
 const MOVED_AT_ONCE: usize = 8;
 
-/// The two halves of a key, and one more than its offset; all zero if the place is free. An array, so that the table is made of pages
-/// that the kernel gives when they are touched.
+/// The two halves of a key's hash, then its offset plus one; all zero for a free slot. A plain array, so that the table
+/// is allocated as zero pages that the kernel maps on first use.
 type Entry = [u64; 3];
 
-/// A hash table with open places.
+/// An open-addressing hash table with linear probing.
 #[derive(Default)]
 struct Table(Vec<Entry>);
 
 impl Table {
-    /// Where the key is, or would be. There is a free place.
+    /// Returns the index of the slot that holds `key`, or of the free slot where it belongs. The table must have a free
+    /// slot.
     fn place(&self, key: [u64; 2]) -> usize {
         let mut at = ((u128::from(key[0]) * self.0.len() as u128) >> 64) as usize;
         while self.0[at][2] > 0 && self.0[at][..2] != key {
@@ -45,21 +46,21 @@ impl Table {
     }
 }
 
-/// See the module.
+/// Maps each record key to its latest offset, within a memory limit.
 pub(super) struct Keys {
     secret: [u64; 2],
     table: Table,
-    /// The table that was too small, as long as not all of it is moved; and how much is.
+    /// The previous table during an incremental resize. Its first `moved` slots have been migrated.
     outgrown: Table,
     moved: usize,
     used: usize,
-    /// For the tables, which grow as long as they may.
+    /// The memory reserved for both tables.
     held: Reservation,
     most_bytes: usize,
 }
 
 impl Keys {
-    /// None yet; the table may grow to so many bytes, and as far as there is memory.
+    /// Creates an empty map that may grow to `max_bytes`, as far as the memory budget allows.
     pub(super) fn new(io: &Io, held: Reservation, most_bytes: usize) -> Keys {
         let secret = [io.random_u64(), io.random_u64()];
         let (table, outgrown) = (Table::default(), Table::default());
@@ -73,7 +74,7 @@ impl Keys {
         [hash.h1, hash.h2]
     }
 
-    /// Notes that the key is at that offset, the greatest so far; false if there is no room for another key.
+    /// Records `offset` as the latest offset of `key`. Returns false if the key is new and the map is full.
     pub(super) fn put(&mut self, key: &[u8], offset: i64) -> bool {
         let key = self.hash(key);
         let is_known = self.find(key).is_some();
@@ -87,13 +88,13 @@ impl Keys {
         true
     }
 
-    /// The key's greatest offset, if it was noted.
+    /// Returns the latest offset of `key`, or `None` if the key is not in the map.
     pub(super) fn latest(&self, key: &[u8]) -> Option<i64> {
         self.find(self.hash(key))
     }
 
     fn find(&self, key: [u64; 2]) -> Option<i64> {
-        // What is in both is newer in the table that grows.
+        // If a key is in both tables, the new table has the later offset.
         self.table.offset(key).or_else(|| self.outgrown.offset(key))
     }
 
@@ -115,20 +116,20 @@ impl Keys {
         }
     }
 
-    /// Whether there is room for one more key.
+    /// Grows the table if necessary. Returns false if another key does not fit.
     fn make_room(&mut self) -> bool {
         let (used, places) = (self.used + 1, self.table.0.len());
         used * 4 <= places * 3 || self.grow() || used * 8 <= places * 7
     }
 
-    /// The first table has the size from which doubling leads to the largest that is allowed.
+    /// Returns the initial slot count, chosen so that repeated doubling reaches the maximum size.
     fn first_places(&self) -> usize {
         let most = (self.most_bytes / size_of::<Entry>()).max(SMALLEST);
         most >> (most / SMALLEST).ilog2()
     }
 
     fn grow(&mut self) -> bool {
-        assert!(self.outgrown.0.is_empty(), "a table is moved before the next one is outgrown");
+        assert!(self.outgrown.0.is_empty(), "the previous resize must finish before the next one starts");
         let wanted = (self.table.0.len() * 2).max(self.first_places());
         let bytes = wanted * size_of::<Entry>();
         if bytes > self.most_bytes || !self.held.try_grow(bytes) {
@@ -154,12 +155,12 @@ mod tests {
         let mut keys = Keys::new(&world.io(world.add_node(), 0), accounts.nothing(Class::Compaction), 5600 * 24);
         assert_eq!(keys.latest(b"none"), None);
         let full =
-            (0..10_000i64).find(|number| !keys.put(&(number / 2).to_le_bytes(), *number)).expect("it is bounded");
-        assert_eq!(full / 2, 5600 * 7 / 8, "all of its memory is used, be it no power of two");
+            (0..10_000i64).find(|number| !keys.put(&(number / 2).to_le_bytes(), *number)).expect("the map fills up");
+        assert_eq!(full / 2, 5600 * 7 / 8, "the whole limit is used even if it is not a power of two");
         for number in 0..full / 2 {
             assert_eq!(keys.latest(&number.to_le_bytes()), Some(number * 2 + 1));
         }
-        assert!(keys.put(&7i64.to_le_bytes(), 20_000), "a key that is there needs no room");
+        assert!(keys.put(&7i64.to_le_bytes(), 20_000), "updating an existing key needs no free slot");
         assert_eq!((keys.latest(&7i64.to_le_bytes()), keys.latest(&full.to_le_bytes())), (Some(20_000), None));
     }
 }

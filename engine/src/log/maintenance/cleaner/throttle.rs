@@ -1,41 +1,43 @@
-//! How fast a pass goes: within `log.cleaner.io.max.bytes.per.second`, and out of the way of producers.
+//! Throttles compaction to `log.cleaner.io.max.bytes.per.second` and gives producers priority.
 //!
-//! A core's shares divide its time, but not its disk. So a pass rests after each piece during which the journal was written. The
-//! rest grows with the time that the piece took, and thus with the disk's queue. Nor do shares hold for the kernel's threads that
-//! end the journal's writes on the same processor: the next piece is gone through in steps, with a rest after each. A pass does not rest while records come to
-//! compacted logs faster than it works them off, for these logs would fill the disk.
+//! The scheduler's shares divide a core's CPU time but not its disk bandwidth. A pass therefore pauses after each chunk
+//! of I/O during which the journal was written. The pause is proportional to the time the chunk took, and so grows with
+//! the disk queue. The shares also do not cover the kernel threads that complete journal writes on the same CPU, so the
+//! next chunk is processed in small steps with a pause after each.
+//!
+//! A pass does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
 
 use std::io;
 use std::time::Duration;
 
 use crate::io::{Instant, Io, RateLimiter};
 
-/// How often it is looked whether the rate has been changed.
+/// How often a throttled pass checks whether the rate limit has changed.
 const RATE_IS_READ_EVERY: Duration = Duration::from_secs(1);
-/// A rest is so many times as long as the piece before it: beside producers a pass has an eighth of the time.
+/// Ratio of pause time to the preceding work time. While producers are writing, compaction gets one eighth of the time.
 const REST_PER_WORK: u32 = 7;
-/// The longest rest: a piece may have waited for a checkpoint, or for a disk that stalled.
+/// Upper limit on a pause, because the preceding work time may include waiting for a checkpoint or a stalled disk.
 const LONGEST_REST: Duration = Duration::from_millis(100);
-/// Bytes of batches in a step: of small records some 0.2 ms of work.
+/// Bytes of batches processed between pauses: about 0.2 ms of work with small records.
 const STEP_BYTES: usize = 48 << 10;
-/// Bytes that a pass owes for each byte that comes to a compacted log. At the default dirty ratio it reads and writes four;
-/// twice that leaves room for logs that take several passes.
+/// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. The default dirty ratio
+/// needs four; doubling that allows for logs that take several passes.
 const OWED_PER_BYTE: u64 = 8;
 
-/// What a pass has to heed, as it is now.
+/// The current values that decide how a compaction pass is throttled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Traffic {
-    /// How fast a pass may read and write together, in bytes per second.
+    /// Limit on compaction reads plus writes, in bytes per second.
     pub most_bytes_per_second: f64,
-    /// What the core's journal has written so far, in bytes.
+    /// Total bytes written to the core's journal so far.
     pub journal_bytes: u64,
-    /// What has come to the core's compacted logs so far, in bytes.
+    /// Total bytes appended to the core's compacted logs so far.
     pub dirtied_bytes: u64,
-    /// Whether the pass is to end: its log calls it off, or its shard stops.
+    /// True if the pass must stop, because the log no longer needs it or the shard is shutting down.
     pub is_called_off: bool,
 }
 
-/// See the module.
+/// Rate-limits one compaction pass, and pauses it while producers use the disk.
 pub(super) struct Throttle<'a> {
     io: &'a Io,
     traffic: &'a dyn Fn() -> Traffic,
@@ -43,20 +45,20 @@ pub(super) struct Throttle<'a> {
     limiter: RateLimiter,
     /// The configured rate when `limiter` was started; 0 before the first transfer.
     bytes_per_second: f64,
-    /// The traffic at the end of the last piece.
+    /// The inputs sampled at the end of the previous chunk.
     seen: Traffic,
-    /// Whether producers needed the disk during the last piece, and may have it.
+    /// True if the pass should pause: producers wrote during the previous chunk and compaction is keeping up.
     gives_way: bool,
-    /// When the last rest or wait ended.
+    /// When the last pause or rate-limit wait ended.
     work_began: Instant,
-    /// What was gone through since the last step.
+    /// Bytes processed in the current step.
     step_bytes: usize,
-    /// What is to be read or written before the next rest.
+    /// Bytes that compaction must read or write to catch up before it may pause again.
     owed_bytes: u64,
 }
 
 impl<'a> Throttle<'a> {
-    /// The first piece begins now.
+    /// Creates a throttle and starts timing the first chunk.
     pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> Traffic) -> Throttle<'a> {
         Throttle {
             io,
@@ -71,10 +73,10 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    /// Counts a piece of so many bytes, and waits until the next may begin.
+    /// Accounts for a chunk of `bytes` read or written, and waits until the pass may continue.
     ///
     /// # Errors
-    /// If the pass is called off.
+    /// If the pass has been cancelled.
     pub(super) async fn admit(&mut self, bytes: usize) -> io::Result<()> {
         self.give_way(bytes as u64).await;
         self.keep_to_rate(bytes as u64).await?;
@@ -82,7 +84,7 @@ impl<'a> Throttle<'a> {
         Ok(())
     }
 
-    /// Counts a batch of a piece that is gone through.
+    /// Accounts for one processed batch of `bytes`. Pauses at the end of a step if producers have priority.
     pub(super) async fn step(&mut self, bytes: usize) {
         self.step_bytes += bytes;
         if self.step_bytes >= STEP_BYTES {
@@ -111,7 +113,7 @@ impl<'a> Throttle<'a> {
         loop {
             let traffic = (self.traffic)();
             if traffic.is_called_off {
-                return Err(io::Error::other("the pass is called off"));
+                return Err(io::Error::other("compaction was cancelled"));
             }
             let (now, rate) = (self.io.now(), traffic.most_bytes_per_second.max(1.0));
             if rate != self.bytes_per_second {

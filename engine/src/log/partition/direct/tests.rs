@@ -1,4 +1,4 @@
-//! A log and its journal on a simulated disk, with batches past the journal, to be cut off at any moment.
+//! Tests of journal bypass on a simulated disk that can lose power at any moment.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::record::batch::{BatchView, batches};
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const DIR: &str = "/t-0";
-/// Batches past the journal, after a first one in it.
+/// Number of batches that bypass the journal, after a first batch that goes through it.
 const BATCHES: i64 = 60;
 
 fn batch(number: i64) -> Vec<u8> {
@@ -31,17 +31,17 @@ fn batch(number: i64) -> Vec<u8> {
     builder.finish()
 }
 
-/// What the test sees of a run.
+/// State shared between a test and the simulated node.
 #[derive(Clone, Default)]
 struct Seen {
     durable: Rc<Cell<i64>>,
     drained: Rc<Cell<i64>>,
     refused: Rc<Cell<bool>>,
-    /// Whether the writer must not go on when so many are durable.
+    /// The bypass writer is told to stop while the durable end offset is between this value and five above it.
     stops_at: Rc<Cell<i64>>,
 }
 
-/// Appends a batch to the journal and all others past it.
+/// Appends the first batch through the journal and all others with journal bypass.
 async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
     let failure = DiskFailure::default();
     let root = Path::new("/@journal/0");
@@ -74,7 +74,7 @@ async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
         }
     });
     append(&log, &journal, 0);
-    assert!(!log.borrow_mut().open_direct(), "nothing knows of the log yet");
+    assert!(!log.borrow_mut().open_direct(), "a log without durable entries cannot bypass the journal");
     journal.idle().await;
     for number in 1..=BATCHES {
         if log.borrow_mut().open_direct() {
@@ -97,11 +97,11 @@ async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
 
 fn append(log: &SharedLog, journal: &Journal, number: i64) {
     let bytes = batch(number);
-    let view = BatchView::parse(&bytes).expect("the test's own batch");
+    let view = BatchView::parse(&bytes).expect("the test batch is valid");
     log.borrow_mut().append(journal, &view, 3);
 }
 
-/// What recovery finds: each offset's record, and how many came from extents.
+/// Runs recovery. Returns the recovered batches by offset, and the number of extents read.
 fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
     world.block_on(node, |io| async move {
         let found = recovery::recover(&io, Path::new("/@journal"), Path::new("/@quarantine")).await.expect("readable");
@@ -112,12 +112,12 @@ fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
                 Piece::Extent(entry, extent) => {
                     extents += 1;
                     let bytes = extent.read(&io, Path::new(DIR), ID).await.expect("readable");
-                    batches_in(&bytes.expect("what the journal names is whole"), entry.base_offset..entry.end_offset)
+                    batches_in(&bytes.expect("an extent in the journal refers to intact batches"), entry.base_offset..entry.end_offset)
                 }
-                Piece::Cut(at) => panic!("cut at {at}"),
-                Piece::Damaged(end) => panic!("damaged up to {end} on a disk without faults"),
+                Piece::Cut(at) => panic!("unexpected truncation at offset {at}"),
+                Piece::Damaged(end) => panic!("corrupt up to offset {end} on a disk without faults"),
             };
-            for batch in batches(&bytes).map(|batch| batch.expect("whole")) {
+            for batch in batches(&bytes).map(|batch| batch.expect("the batch is valid")) {
                 values.insert(batch.base_offset(), bytes_of(&batch));
             }
         }
@@ -125,7 +125,7 @@ fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
     })
 }
 
-/// The batch as its producer sent it.
+/// Returns the batch's bytes as the producer sent them, without the assigned offset and leader epoch.
 fn bytes_of(batch: &BatchView<'_>) -> Vec<u8> {
     let mut bytes = batch.bytes().to_vec();
     crate::record::batch::set_base_offset(&mut bytes, 0);
@@ -156,27 +156,27 @@ fn what_was_durable_is_found_whenever_the_power_goes() {
         world.crash(node, CrashKind::PowerLoss);
         let (found, extents) = recovered(&world, node);
         all_extents += extents;
-        assert!(found.len() as i64 >= durable, "seed {seed}: {} of {durable}", found.len());
+        assert!(found.len() as i64 >= durable, "seed {seed}: recovered {} of {durable} durable batches", found.len());
         for (place, (offset, bytes)) in found.iter().enumerate() {
-            assert_eq!(*offset, place as i64, "seed {seed}: there is no gap");
-            assert_eq!(*bytes, batch(*offset), "seed {seed}: each is what was appended");
+            assert_eq!(*offset, place as i64, "seed {seed}: recovered offsets are contiguous");
+            assert_eq!(*bytes, batch(*offset), "seed {seed}: each recovered batch equals the appended one");
         }
     }
-    assert!(all_extents > 100, "there was something past the journal: {all_extents}");
+    assert!(all_extents > 100, "too few batches bypassed the journal: {all_extents} extents");
 }
 
 #[test]
 fn all_goes_past_the_journal_and_only_once() {
     let (world, node, seen) = started(1);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all become durable");
+    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
     world.run_for(Duration::from_secs(1));
-    assert_eq!(seen.drained.get(), BATCHES + 1, "what is durable past the journal is drained");
+    assert_eq!(seen.drained.get(), BATCHES + 1, "batches that bypass the journal are drained once durable");
     let name = format!("{DIR}/{:020}.log", 0);
-    let segment = world.file_content(node, Path::new(&name)).expect("a segment");
+    let segment = world.file_content(node, Path::new(&name)).expect("the segment exists");
     let expected: usize = (0..=BATCHES).map(|number| batch(number).len()).sum();
     assert_eq!(batches(&segment[..expected]).filter(Result::is_ok).count() as i64, BATCHES + 1);
     let written: usize = world.files(node).iter().filter(|(path, _)| path.starts_with("/@journal")).count();
-    assert!(written <= 2, "the journal did not need the room of the batches: {written} files");
+    assert!(written <= 2, "bypassing batches must not use journal space: {written} files");
 }
 
 #[test]
@@ -184,22 +184,22 @@ fn damaged_batches_are_not_given_out() {
     let mut all_damaged = 0;
     for seed in 0..10 {
         let (world, node, seen) = started(seed);
-        assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all become durable");
+        assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
         world.crash(node, CrashKind::Kill);
         let name = format!("{DIR}/{:020}.log", 0);
-        world.flip_bit(node, Path::new(&name)).expect("there is something to damage");
+        world.flip_bit(node, Path::new(&name)).expect("the segment is not empty");
         let damaged = world.block_on(node, damaged_extents);
-        assert!(damaged <= 1, "one bit is in one extent: {damaged}");
+        assert!(damaged <= 1, "one flipped bit corrupts at most one extent: {damaged}");
         all_damaged += damaged;
     }
-    // A bit may also have been in the first batch or after the last one, which are no extent's.
-    assert!(all_damaged >= 5, "damage is seen: {all_damaged}");
+    // The flipped bit can also be in the first batch or after the last one, which no extent covers.
+    assert!(all_damaged >= 5, "too few corrupt extents detected: {all_damaged}");
 }
 
 #[test]
 fn an_extent_that_cannot_be_read_is_damage_and_no_reason_not_to_start() {
     let (world, node, seen) = started(1);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all become durable");
+    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
     world.crash(node, CrashKind::Kill);
     let name = format!("{DIR}/{:020}.log", 0);
     assert!(world.make_unreadable(node, Path::new(&name), 184_320..184_832, true), "there is a segment");
@@ -223,21 +223,21 @@ fn a_full_disk_sends_what_waits_through_the_journal() {
     assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() >= 1), "the first batch is durable");
     let used = world.files(node).iter().map(|(_, len)| len.next_multiple_of(4096)).sum();
     world.set_disk_capacity(node, used);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all become durable");
-    assert!(seen.refused.get(), "the segment took nothing");
+    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
+    assert!(seen.refused.get(), "the segment write failed");
     world.crash(node, CrashKind::PowerLoss);
     let (found, extents) = recovered(&world, node);
-    assert_eq!((found.len() as i64, extents), (BATCHES + 1, 0), "the journal holds them all");
+    assert_eq!((found.len() as i64, extents), (BATCHES + 1, 0), "the journal holds all batches");
 }
 
 #[test]
 fn a_block_that_takes_no_writes_costs_the_segment_and_not_the_journal() {
     let (world, node, seen) = started(4);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() >= 5), "some are past the journal");
+    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() >= 5), "some batches have bypassed the journal");
     let name = format!("{DIR}/{:020}.log", 0);
     assert!(world.make_unreadable(node, Path::new(&name), 196_608..200_704, true), "there is a segment");
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all become durable");
-    assert!(seen.refused.get(), "the segment took no more");
+    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
+    assert!(seen.refused.get(), "the segment write failed");
     world.crash(node, CrashKind::TotalPowerLoss);
     let (found, _) = recovered(&world, node);
     assert_eq!(found.into_keys().collect::<Vec<_>>(), (0..=BATCHES).collect::<Vec<_>>());
@@ -251,10 +251,10 @@ fn what_a_segments_end_has_cut_in_two_does_not_come_whole_again() {
     }
     direct.take_waiting(1);
     assert_eq!(direct.writing.len(), 1, "small batches share an entry");
-    // The first of them was the last to fit into its segment; the others go to the journal.
+    // Only the first batch fitted into the segment; the others go to the journal.
     direct.written(1);
-    let rest = direct.writing.front().expect("two are left");
+    let rest = direct.writing.front().expect("two batches remain");
     assert_eq!((rest.base_offset, rest.end_offset), (1, 3));
-    let offsets: Vec<_> = batches(&rest.bytes).map(|batch| batch.expect("whole").base_offset()).collect();
+    let offsets: Vec<_> = batches(&rest.bytes).map(|batch| batch.expect("the batch is valid").base_offset()).collect();
     assert_eq!(offsets, [1, 2]);
 }

@@ -1,4 +1,4 @@
-//! Directories that are taken, stuck or somebody else's.
+//! Tests for partition directories that are occupied, cannot be created, or hold foreign files.
 
 use super::*;
 use crate::io::sim::{Faults, World};
@@ -6,15 +6,15 @@ use crate::io::sim::{Faults, World};
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 3 };
 const OTHER: PartitionId = PartitionId { topic_id: Uuid([8; 16]), partition: 3 };
 
-/// Where a log has its directory that wants it at `dir`.
+/// Creates a directory for `id`, preferably at `dir`, and returns the path actually used.
 async fn made(io: &Io, dir: &str, id: PartitionId) -> PathBuf {
     let mut dir = PathBuf::from(dir);
-    make(io, &mut dir, id).await.expect("there is one or the other");
+    make(io, &mut dir, id).await.expect("the usual or the fallback directory can be created");
     dir
 }
 
 async fn put(io: &Io, path: &str) {
-    io.open(Path::new(path), OpenMode::Create).await.expect("a new name");
+    io.open(Path::new(path), OpenMode::Create).await.expect("the file can be created");
 }
 
 #[test]
@@ -23,24 +23,24 @@ fn a_log_has_its_own_directory_whatever_has_its_name() {
     let node = world.add_node();
     world.block_on(node, |io| async move {
         let other = Path::new("/").join(other_name(ID));
-        assert_eq!(made(&io, "/t-3", OTHER).await, Path::new("/t-3"), "it is free");
-        assert_eq!(made(&io, "/t-3", OTHER).await, Path::new("/t-3"), "what a crash has left is taken");
+        assert_eq!(made(&io, "/t-3", OTHER).await, Path::new("/t-3"), "the name is unused");
+        assert_eq!(made(&io, "/t-3", OTHER).await, Path::new("/t-3"), "a directory left by a crash is reused");
         assert_eq!(made(&io, "/t-3", ID).await, other);
-        let said = Contents::of(&io, &other).await.expect("it was made");
+        let said = Contents::of(&io, &other).await.expect("the directory exists");
         assert_eq!((said.label.topic_id, said.has_records, said.has_foreign), (Some(ID.topic_id), false, false));
         let entries = io.read_dir(Path::new("/")).await.expect("readable");
         assert_eq!(others(&entries), BTreeSet::from([ID]));
-        io.create_dir(Path::new("/backup-3")).await.expect("a new name");
+        io.create_dir(Path::new("/backup-3")).await.expect("the directory can be created");
         put(&io, "/backup-3/all.tar").await;
         assert_eq!(made(&io, "/backup-3", ID).await, other);
-        assert_eq!(io.read_dir(Path::new("/backup-3")).await.expect("readable").len(), 1, "nothing is put beside it");
+        assert_eq!(io.read_dir(Path::new("/backup-3")).await.expect("readable").len(), 1, "no file is added to the backup directory");
     });
     world.stick_names(node, Path::new("/u-3"), Some(libc::EIO));
     let found = world.block_on(node, |io| async move { made(&io, "/u-3", OTHER).await });
     assert_eq!(found, Path::new("/").join(other_name(OTHER)));
 }
 
-/// Seed 1106 of the coordinators: the next try took the usual one, and the next start looked in the other.
+/// Regression test: the retry used the usual directory, but the next startup looked in the fallback directory.
 #[test]
 fn a_log_whose_other_directory_was_begun_goes_on_with_that() {
     let world = World::new(1, Faults::none());
@@ -50,13 +50,13 @@ fn a_log_whose_other_directory_was_begun_goes_on_with_that() {
     world.stick_names(node, &other.join(PARTITION_METADATA), Some(libc::EIO));
     let dir = world.block_on(node, |io| async move {
         let mut dir = PathBuf::from("/t-3");
-        make(&io, &mut dir, ID).await.expect_err("neither can be made");
+        make(&io, &mut dir, ID).await.expect_err("neither directory can be created");
         assert_eq!(others(&io.read_dir(Path::new("/")).await.expect("readable")), BTreeSet::from([ID]));
         dir
     });
     world.stick_names(node, Path::new("/t-3"), None);
     world.stick_names(node, &other.join(PARTITION_METADATA), None);
-    let found = world.block_on(node, |io| async move { made(&io, dir.to_str().expect("a plain name"), ID).await });
+    let found = world.block_on(node, |io| async move { made(&io, dir.to_str().expect("the path is UTF-8"), ID).await });
     assert_eq!(found, other);
 }
 
@@ -68,9 +68,9 @@ fn a_crash_before_the_metadata_file_had_its_length_leaves_it_readable() {
         let dir = Path::new("/t-3");
         made(&io, "/t-3", ID).await;
         put(&io, "/t-3/00000000000000000000.log").await;
-        let file = io.open(&dir.join(PARTITION_METADATA), OpenMode::ReadWrite).await.expect("it was made");
-        file.truncate(BLOCK as u64).await.expect("there is room");
-        assert_eq!(made(&io, "/t-3", ID).await, dir, "it is its own");
+        let file = io.open(&dir.join(PARTITION_METADATA), OpenMode::ReadWrite).await.expect("the metadata file exists");
+        file.truncate(BLOCK as u64).await.expect("the disk has space");
+        assert_eq!(made(&io, "/t-3", ID).await, dir, "the partition still owns the directory");
     });
 }
 
@@ -87,8 +87,8 @@ fn only_what_a_log_has_put_there_is_removed() {
         for foreign in ["notes.txt", "app.log", "00000000000000000000.log.gz"] {
             put(&io, &format!("/t-3/{foreign}")).await;
         }
-        io.create_dir(Path::new("/t-3/more")).await.expect("a new name");
-        remove(&io, dir).await.expect_err("something stays");
+        io.create_dir(Path::new("/t-3/more")).await.expect("the directory can be created");
+        remove(&io, dir).await.expect_err("foreign files remain");
         let left: Vec<_> = io.read_dir(dir).await.expect("readable").into_iter().map(|entry| entry.name).collect();
         assert_eq!(left, ["00000000000000000000.log.gz", "app.log", "more", "notes.txt"]);
     });

@@ -1,4 +1,5 @@
-//! Drains and flushes that meet a full disk, a lack of descriptors, and files that are gone, short or unwritable.
+//! Tests of drains and flushes with a full disk, exhausted file descriptors, and missing, truncated or unwritable
+//! files.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -25,7 +26,7 @@ use crate::record::BatchBuilder;
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const DIR: &str = "/t-0";
 
-/// A log on a disk of its own.
+/// One log on its own simulated disk.
 struct Bench {
     world: World,
     node: NodeId,
@@ -41,7 +42,7 @@ impl Bench {
         Bench { world, node, log: Rc::new(RefCell::new(log)), next_offset: 0 }
     }
 
-    /// So many batches of one record have become durable in the journal.
+    /// Adds `batches` single-record batches as if they had become durable in the journal.
     fn push(&mut self, batches: usize) {
         for _ in 0..batches {
             let mut batch = BatchBuilder::new();
@@ -74,16 +75,17 @@ impl Bench {
     fn flush(&self) -> io::Result<LogRecord> {
         let log = self.log.clone();
         let flushed = self.world.block_on(self.node, |io| async move { flush(&io, &log, true).await });
-        flushed.map(|record| record.expect("no drain is under way"))
+        flushed.map(|record| record.expect("no drain is in progress"))
     }
 
-    /// The log as the next start finds it from this record.
+    /// Simulates a restart by restoring the log from its checkpointed state.
     fn restart(&mut self, record: &LogRecord) {
         let log = Log::restore(record.clone(), DIR.into(), Default::default());
         self.log = Rc::new(RefCell::new(log));
     }
 
-    /// What a reader is given at an offset: the first byte of the record's value, or nothing if it is lost.
+    /// Reads `offset` from disk. Returns the byte that the record's value is filled with, or `None` if the record is
+    /// corrupt.
     fn read(&self, offset: i64) -> io::Result<Option<u8>> {
         self.log.borrow_mut().evict_before(i64::MAX);
         let log = self.log.clone();
@@ -94,7 +96,7 @@ impl Bench {
             .block_on(self.node, |io| async move { reader::read(&io, &log, &opened, offset, end, 1, true).await });
         Ok(match found? {
             Found::Damaged => None,
-            Found::TooLarge => unreachable!("at least one is given"),
+            Found::TooLarge => unreachable!("the read returns at least one batch"),
             Found::Batches(chunks) => {
                 let batch = BatchView::parse(&chunks[0]).expect("a whole batch");
                 assert_eq!(batch.base_offset(), offset);
@@ -122,8 +124,8 @@ fn a_new_segments_name_is_durable_when_a_record_says_so_whatever_was_refused_bef
     for seed in 0..50 {
         let mut bench = Bench::new(seed);
         bench.push(4);
-        bench.drain().expect("there is room");
-        // A full disk has no room for the index, which can wait.
+        bench.drain().expect("the disk has space");
+        // On a full disk the index write is deferred.
         let lacks_room = seed % 2 == 0;
         if lacks_room {
             bench.world.set_faults(Faults { no_space: 1.0, ..Faults::none() });
@@ -131,26 +133,27 @@ fn a_new_segments_name_is_durable_when_a_record_says_so_whatever_was_refused_bef
             bench.world.set_faults(Faults { no_descriptors: 1.0, ..Faults::none() });
             let refused = bench.flush().expect_err("the directory cannot be opened");
             assert!(DiskFault::lack(&refused).is_some());
-            assert!(bench.log.borrow().is_dirty(), "the checkpoint still lacks what was not flushed");
+            assert!(bench.log.borrow().is_dirty(), "the log stays dirty after a failed flush");
             bench.world.set_faults(Faults::none());
         }
-        let record = bench.flush().expect("batches have their room");
+        let record = bench.flush().expect("space for the batches is already allocated");
         assert_eq!(bench.log.borrow().is_dirty(), lacks_room, "the next flush writes the index");
         assert_eq!(record.drained_end_offset, 4);
         bench.world.crash(bench.node, CrashKind::PowerLoss);
         bench.world.run_for(Duration::from_secs(1));
         let content = bench.world.file_content(bench.node, &record.segments[0].log_path(Path::new(DIR)));
         let size = content.map_or(0, |bytes| bytes.len() as u64);
-        assert!(size >= record.segments[0].size, "seed {seed}: the segment of a record is gone");
+        assert!(size >= record.segments[0].size, "seed {seed}: a checkpointed segment is missing or too short");
     }
 }
 
-/// A log with four records in a segment that a checkpoint knows, after a restart, and two more in the journal.
+/// Returns a restarted log with four records in a checkpointed segment and two more in the journal, and the segment's
+/// path.
 fn with_a_known_segment(seed: u64) -> (Bench, std::path::PathBuf) {
     let mut bench = Bench::new(seed);
     bench.push(4);
-    bench.drain().expect("a disk that works");
-    let record = bench.flush().expect("a disk that works");
+    bench.drain().expect("no faults");
+    let record = bench.flush().expect("no faults");
     let path = record.segments[0].log_path(Path::new(DIR));
     bench.restart(&record);
     bench.push(2);
@@ -160,13 +163,13 @@ fn with_a_known_segment(seed: u64) -> (Bench, std::path::PathBuf) {
 #[test]
 fn a_segment_that_is_gone_costs_what_it_held_and_the_log_goes_on() {
     let (bench, path) = with_a_known_segment(1);
-    bench.world.block_on(bench.node, |io| async move { io.remove_file(&path).await }).expect("it is there");
+    bench.world.block_on(bench.node, |io| async move { io.remove_file(&path).await }).expect("the segment file exists");
     bench.drain().expect("the log goes on in a new segment");
-    bench.flush().expect("a disk that works");
+    bench.flush().expect("no faults");
     assert_eq!(bench.log.borrow().drained_end_offset(), 6);
-    assert!(bench.read(1).is_err(), "its file is gone");
-    assert_eq!(bench.read(4).expect("a new segment"), Some(4));
-    assert_eq!(bench.read(5).expect("a new segment"), Some(5));
+    assert!(bench.read(1).is_err(), "the segment file was deleted");
+    assert_eq!(bench.read(4).expect("the new segment is readable"), Some(4));
+    assert_eq!(bench.read(5).expect("the new segment is readable"), Some(5));
 }
 
 #[test]
@@ -175,12 +178,12 @@ fn a_segment_that_was_shortened_costs_what_it_lacks() {
     let cut = bench.world.block_on(bench.node, |io| async move {
         io.open(&path, OpenMode::ReadWrite).await?.truncate(2 * 40_960).await
     });
-    cut.expect("it is there");
+    cut.expect("the segment file exists");
     bench.drain().expect("the log goes on in a new segment");
-    bench.flush().expect("a disk that works");
-    assert_eq!(bench.read(0).expect("what is left is served"), Some(0));
-    assert_eq!(bench.read(3).expect("damage is no error"), None);
-    assert_eq!(bench.read(5).expect("a new segment"), Some(5));
+    bench.flush().expect("no faults");
+    assert_eq!(bench.read(0).expect("the remaining records are readable"), Some(0));
+    assert_eq!(bench.read(3).expect("corruption is not an I/O error"), None);
+    assert_eq!(bench.read(5).expect("the new segment is readable"), Some(5));
 }
 
 #[test]
@@ -193,10 +196,10 @@ fn a_directory_that_is_gone_is_made_anew() {
         io.remove_file(&Path::new(DIR).join(PARTITION_METADATA)).await?;
         io.remove_dir(Path::new(DIR)).await
     });
-    gone.expect("it is there");
+    gone.expect("the files exist");
     bench.drain().expect("the log goes on in a new directory");
-    bench.flush().expect("a disk that works");
-    assert_eq!(bench.read(5).expect("a new segment"), Some(5));
+    bench.flush().expect("no faults");
+    assert_eq!(bench.read(5).expect("the new segment is readable"), Some(5));
 }
 
 #[test]
@@ -205,17 +208,17 @@ fn a_segment_that_takes_no_writes_is_left_and_another_begun() {
     for seed in 0..300 {
         let mut bench = Bench::new(seed);
         bench.push(1);
-        bench.drain().expect("a disk that works");
+        bench.drain().expect("no faults");
         bench.world.set_faults(Faults { write_error: 0.2, ..Faults::none() });
         bench.push(3);
         let drained = bench.drain();
         bench.world.set_faults(Faults::none());
         if let Err(error) = &drained {
-            assert!(DiskFault::is_of_file(error), "a write's error is the file's own");
-            bench.drain().expect("a disk that works again");
+            assert!(DiskFault::is_of_file(error), "a write error affects only its file");
+            bench.drain().expect("faults are disabled again");
         }
         left += usize::from(bench.log.borrow().segments().len() > 1);
-        let record = bench.flush().expect("a disk that works");
+        let record = bench.flush().expect("no faults");
         bench.world.crash(bench.node, CrashKind::PowerLoss);
         bench.world.run_for(Duration::from_secs(1));
         bench.restart(&record);
@@ -223,21 +226,21 @@ fn a_segment_that_takes_no_writes_is_left_and_another_begun() {
             assert_eq!(bench.read(offset).expect("flushed"), Some(offset as u8), "seed {seed}");
         }
     }
-    assert!(left > 20, "segments were left: {left}");
+    assert!(left > 20, "too few segments were abandoned: {left}");
 }
 
 #[test]
 fn what_went_past_the_journal_counts_until_a_checkpoint_is_durable() {
     let mut bench = Bench::new(1);
     bench.push(1);
-    bench.drain().expect("there is room");
+    bench.drain().expect("the disk has space");
     bench.log.borrow_mut().extent_bytes = 40_000;
-    bench.flush().expect("there is room");
-    // The checkpoint that was to say so could not be written: a start would read it all.
+    bench.flush().expect("the disk has space");
+    // No checkpoint was written after the flush, so recovery would still read all extents.
     assert_eq!(bench.log.borrow().extent_bytes(), 40_000);
     bench.log.borrow_mut().extent_bytes += 1_000;
-    bench.flush().expect("there is room");
+    bench.flush().expect("the disk has space");
     bench.log.borrow_mut().extent_bytes += 500;
     bench.log.borrow_mut().on_checkpoint();
-    assert_eq!(bench.log.borrow().extent_bytes(), 500, "what came after the flush is for the next one");
+    assert_eq!(bench.log.borrow().extent_bytes(), 500, "extents written after the flush count until the next checkpoint");
 }

@@ -1,4 +1,4 @@
-//! More logs than places, on a simulated disk.
+//! Tests with more logs than open-file slots, on a simulated disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn restored(record: LogRecord) -> SharedLog {
     Rc::new(RefCell::new(Log::restore(record, dir, Default::default())))
 }
 
-/// One more batch of the log is durable in the journal.
+/// Adds a batch at `offset` as if it had become durable in the journal.
 fn push(log: &SharedLog, offset: i64) {
     let mut batch = BatchBuilder::new();
     batch.append(1, None, Some(&[offset as u8; 9_000]), &[]);
@@ -57,7 +57,7 @@ fn push(log: &SharedLog, offset: i64) {
     log.borrow_mut().append_durable(&entry, Bytes::from(bytes));
 }
 
-/// Drains all logs, as many at a time as there are logs; fails with the first error.
+/// Drains all logs concurrently and returns the first error, if any.
 async fn drain_all(io: Io, logs: Vec<SharedLog>, places: Places) -> io::Result<()> {
     let ended = Rc::new(RefCell::new(Vec::new()));
     for log in &logs {
@@ -69,7 +69,7 @@ async fn drain_all(io: Io, logs: Vec<SharedLog>, places: Places) -> io::Result<(
     }
     while ended.borrow().len() < logs.len() {
         io.sleep(Duration::from_millis(1)).await;
-        assert!(places.taken() <= PLACES, "no more are open than there are places");
+        assert!(places.taken() <= PLACES, "open segments must not exceed the slot count");
     }
     ended.take().into_iter().collect()
 }
@@ -77,7 +77,7 @@ async fn drain_all(io: Io, logs: Vec<SharedLog>, places: Places) -> io::Result<(
 async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogRecord>> {
     let mut records = Vec::new();
     for log in &logs {
-        records.push(drain::flush(&io, log, true).await?.expect("no drain is under way"));
+        records.push(drain::flush(&io, log, true).await?.expect("no drain is in progress"));
     }
     Ok(records)
 }
@@ -103,18 +103,18 @@ fn more_logs_than_places_are_drained_and_what_a_checkpoint_says_of_them_is_durab
         for round in 0..ROUNDS {
             logs.iter().for_each(|log| push(log, round));
             let drained = world.block_on(node, |io| drain_all(io, logs.clone(), places.clone()));
-            drained.expect("a disk that works");
+            drained.expect("no faults");
         }
-        // Two files for each place, and one that a drain reads or a directory's besides.
+        // Two files per slot, plus one file or directory that a drain opens briefly.
         let most = world.most_open_files(node);
         assert!(most <= 3 * PLACES, "seed {seed}: {most} files were open");
-        let records = world.block_on(node, |io| flush_all(io, logs.clone())).expect("a disk that works");
+        let records = world.block_on(node, |io| flush_all(io, logs.clone())).expect("no faults");
         world.crash(node, CrashKind::TotalPowerLoss);
         world.run_for(Duration::from_secs(1));
         for record in records {
             let log = restored(record);
             for offset in 0..ROUNDS {
-                assert!(is_there(&world, node, &log, offset), "seed {seed}: {} of {}", offset, log.borrow().id);
+                assert!(is_there(&world, node, &log, offset), "seed {seed}: offset {} of {} is missing", offset, log.borrow().id);
             }
         }
     }
@@ -129,19 +129,19 @@ fn a_file_that_is_lost_while_its_segment_is_closed_costs_that_log_alone() {
     logs.iter().for_each(|log| push(log, 0));
     for log in &logs {
         let (log, places) = (log.clone(), places.clone());
-        world.block_on(node, |io| async move { drain::drain(&io, &log, &places).await }).expect("a disk that works");
+        world.block_on(node, |io| async move { drain::drain(&io, &log, &places).await }).expect("no faults");
     }
-    // The place is the second one's now.
+    // The second log now holds the only slot.
     assert!(logs[0].borrow().segments.active.is_none() && logs[1].borrow().segments.active.is_some());
     let path = logs[0].borrow().segments()[0].log_path(&dir(0));
     world
         .block_on(node, |io| async move { io.open(&path, OpenMode::ReadWrite).await?.truncate(0).await })
-        .expect("cut");
+        .expect("the file can be truncated");
     logs.iter().for_each(|log| push(log, 1));
-    world.block_on(node, |io| drain_all(io, logs.clone(), places.clone())).expect("both go on");
+    world.block_on(node, |io| drain_all(io, logs.clone(), places.clone())).expect("both logs can be drained");
     logs.iter().for_each(|log| log.borrow_mut().evict_before(i64::MAX));
-    assert!(!is_there(&world, node, &logs[0], 0), "its file was cut");
-    assert!(is_there(&world, node, &logs[0], 1), "it goes on in a new segment");
+    assert!(!is_there(&world, node, &logs[0], 0), "the record's file was truncated");
+    assert!(is_there(&world, node, &logs[0], 1), "the log continues in a new segment");
     assert!(is_there(&world, node, &logs[1], 0) && is_there(&world, node, &logs[1], 1));
     assert!(world.file_content(node, Path::new("/t-0/00000000000000000001.log")).is_some());
 }

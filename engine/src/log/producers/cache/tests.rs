@@ -9,7 +9,7 @@ use crate::record::control::{EndTransactionMarker, end_transaction_marker};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A core's memory for producers, and two partitions that share it.
+/// A core's producer memory, shared by two partitions.
 struct Core {
     world: World,
     accounts: Accounts,
@@ -36,7 +36,7 @@ impl Core {
         batch.finish().to_vec()
     }
 
-    /// Appends a batch of one record, which is in no segment before [`Core::drain`].
+    /// Appends a single-record batch without draining it, and returns its bytes.
     fn append(&mut self, partition: usize, id: i64, sequence: i32, transactional: bool) -> Vec<u8> {
         let bytes = Core::batch(id, sequence, transactional);
         self.note(partition, &bytes);
@@ -44,7 +44,7 @@ impl Core {
     }
 
     fn note(&mut self, partition: usize, bytes: &[u8]) {
-        let view = BatchView::parse(bytes).expect("it was built");
+        let view = BatchView::parse(bytes).expect("the test batch is valid");
         self.partitions[partition].note(&view, self.end);
         self.end += 1;
         self.judge();
@@ -59,7 +59,7 @@ impl Core {
         self.partitions[partition].knows(id)
     }
 
-    /// How many are remembered if none has anything that is not in a segment.
+    /// Returns how many producers fit in memory if none needs a second copy of its state.
     fn room() -> i64 {
         let bytes = Accounts::new(LEAST_MEMORY_PER_CORE).limit(Class::Producers);
         bytes as i64 / PRODUCER_BYTES as i64
@@ -72,11 +72,11 @@ fn who_was_used_least_recently_is_forgotten_first_whatever_his_partition() {
     for id in 0..Core::room() {
         core.append((id % 2) as usize, id, 0, false);
     }
-    assert!((0..Core::room()).all(|id| core.knows((id % 2) as usize, id)), "there is room for all of them");
+    assert!((0..Core::room()).all(|id| core.knows((id % 2) as usize, id)), "all producers fit in memory");
     core.append(0, 0, 1, false);
     core.append(1, 1_000_000, 0, false);
     core.append(1, 1_000_001, 0, false);
-    assert!(core.knows(0, 0), "it was used again");
+    assert!(core.knows(0, 0), "a recently used producer is kept");
     assert!(!core.knows(1, 1) && !core.knows(0, 2) && core.knows(1, 3));
     for id in 0..10 * Core::room() {
         core.append(0, 2_000_000 + id, 0, false);
@@ -110,7 +110,7 @@ fn transactions_that_larger_leaders_have_opened_leave_room_for_other_producers()
     let mut core = Core::new();
     let mut note = |partition: usize, id, transactional| {
         let bytes = Core::batch(id, 0, transactional);
-        core.partitions[partition].note(&BatchView::parse(&bytes).expect("it was built"), id);
+        core.partitions[partition].note(&BatchView::parse(&bytes).expect("the test batch is valid"), id);
     };
     (0..2 * Core::room()).for_each(|id| note(0, id, true));
     (0..Core::room()).for_each(|id| note(1, 1_000_000 + id, false));
@@ -122,7 +122,7 @@ fn transactions_that_larger_leaders_have_opened_leave_room_for_other_producers()
 fn a_transaction_that_is_open_in_the_checkpoint_is_not_forgotten_before_its_marker_is_in_a_segment() {
     let mut core = Core::new();
     let batch = core.append(0, 3, 0, true);
-    core.partitions[0].note_drained(&BatchView::parse(&batch).expect("it was built"), 0);
+    core.partitions[0].note_drained(&BatchView::parse(&batch).expect("the test batch is valid"), 0);
     let marker = EndTransactionMarker { committed: false, producer_id: 3, producer_epoch: 0, coordinator_epoch: 0 };
     let marker = end_transaction_marker(&marker, 2000);
     core.note(0, &marker);
@@ -133,7 +133,7 @@ fn a_transaction_that_is_open_in_the_checkpoint_is_not_forgotten_before_its_mark
     };
     crowd(&mut core, 1_000_000);
     assert!(core.knows(0, 3));
-    core.partitions[0].note_drained(&BatchView::parse(&marker).expect("it was built"), 1);
+    core.partitions[0].note_drained(&BatchView::parse(&marker).expect("the test batch is valid"), 1);
     crowd(&mut core, 2_000_000);
     assert!(!core.knows(0, 3));
 }
@@ -149,12 +149,12 @@ fn silence_is_forgotten_by_time() {
     core.world.run_for(HOUR);
     assert!(!core.memory.forget_silent(3 * HOUR, 10));
     assert!(core.knows(0, 1));
-    assert!(!core.memory.forget_silent(2 * HOUR, 10), "there are no more of them");
+    assert!(!core.memory.forget_silent(2 * HOUR, 10), "no more producers are due to expire");
     assert!(!core.knows(0, 1) && core.knows(0, 2) && core.knows(1, 3));
-    assert!(core.memory.forget_silent(HOUR, 1), "there may be more of them");
+    assert!(core.memory.forget_silent(HOUR, 1), "more producers may be due to expire");
     assert!(!core.knows(1, 3) && core.knows(1, 4));
     assert!(!core.memory.forget_silent(HOUR, 2));
-    assert!(core.knows(0, 2), "its transaction is open");
+    assert!(core.knows(0, 2), "a producer with an open transaction does not expire");
 }
 
 #[test]
@@ -177,13 +177,13 @@ fn who_was_forgotten_before_his_batches_were_in_a_segment_may_come_again() {
     let mut core = Core::new();
     let old = core.append(0, 7, 0, false);
     core.partitions[0].forget_unless_open(7);
-    core.partitions[0].note_drained(&BatchView::parse(&old).expect("it was built"), 0);
-    assert!(!core.knows(0, 7), "the checkpoint remembers no more than the log");
+    core.partitions[0].note_drained(&BatchView::parse(&old).expect("the test batch is valid"), 0);
+    assert!(!core.knows(0, 7), "draining does not restore an evicted producer");
     let old = core.append(0, 7, 1, false);
     core.partitions[0].forget_unless_open(7);
     let new = core.append(0, 7, 2, false);
-    core.partitions[0].note_drained(&BatchView::parse(&old).expect("it was built"), 1);
-    core.partitions[0].note_drained(&BatchView::parse(&new).expect("it was built"), 2);
+    core.partitions[0].note_drained(&BatchView::parse(&old).expect("the test batch is valid"), 1);
+    core.partitions[0].note_drained(&BatchView::parse(&new).expect("the test batch is valid"), 2);
     let sent_again = Incoming { producer_id: 7, epoch: 0, first_sequence: 2, last_sequence: 2, transactional: false };
     assert!(matches!(core.partitions[0].check(&sent_again), SequenceCheck::Duplicate(_)));
     let too_old = Incoming { first_sequence: 1, last_sequence: 1, ..sent_again };

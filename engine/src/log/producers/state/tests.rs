@@ -7,7 +7,7 @@ const ID: i64 = 7;
 struct Partition {
     states: ProducerStates,
     end: i64,
-    /// Batches that are in no segment, with their offsets.
+    /// The undrained batches with their base offsets.
     undrained: Vec<(Vec<u8>, i64)>,
 }
 
@@ -20,12 +20,12 @@ impl Partition {
         self.try_append_of(ID, epoch, sequence, transactional)
     }
 
-    /// Three records.
+    /// Validates a batch of three records from producer `id`, and appends it if it is in sequence.
     fn try_append_of(&mut self, id: i64, epoch: i16, sequence: i32, transactional: bool) -> SequenceCheck {
         let mut batch = BatchBuilder::new().producer(id, epoch, sequence).transactional(transactional);
         (0..3).for_each(|_| batch.append(1000, None, Some(b"x"), &[]));
         let bytes = batch.finish();
-        let view = BatchView::parse(&bytes).expect("it was built");
+        let view = BatchView::parse(&bytes).expect("the test batch is valid");
         let last_sequence = view.last_sequence();
         let wanted = Incoming { producer_id: id, epoch, first_sequence: sequence, last_sequence, transactional };
         let verdict = self.states.check(&wanted);
@@ -47,7 +47,7 @@ impl Partition {
         let marker = EndTransactionMarker { committed, producer_id: id, producer_epoch: epoch, coordinator_epoch };
         self.states.check_marker(&marker, false)?;
         let bytes = end_transaction_marker(&marker, 2000);
-        let ended = self.states.note(&BatchView::parse(&bytes).expect("it was built"), self.end);
+        let ended = self.states.note(&BatchView::parse(&bytes).expect("the test batch is valid"), self.end);
         self.undrained.push((bytes.to_vec(), self.end));
         self.end += 1;
         Ok(ended)
@@ -55,7 +55,7 @@ impl Partition {
 
     fn drain(&mut self) {
         for (bytes, offset) in self.undrained.drain(..) {
-            self.states.note_drained(&BatchView::parse(&bytes).expect("it was built"), offset);
+            self.states.note_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
         }
     }
 }
@@ -85,10 +85,10 @@ fn a_transaction_opens_with_its_first_batch_and_ends_with_its_marker() {
     assert_eq!(partition.states.first_open_offset(), Some(0));
     assert!(partition.states.has_open_transaction(ID, 0) && !partition.states.has_open_transaction(ID, 1));
     assert_eq!(partition.try_append(0, 6, false), refused(ErrorCode::InvalidTxnState));
-    let ended = partition.try_end(ID, 0, true, 5).expect("it is its own").expect("one was open");
+    let ended = partition.try_end(ID, 0, true, 5).expect("the marker is accepted").expect("a transaction was open");
     assert_eq!((ended.first_offset, ended.marker_offset, ended.aborted), (0, 6, None));
     assert_eq!(partition.states.first_open_offset(), None);
-    assert_eq!(partition.try_append(0, 6, false), SequenceCheck::Append, "numbering goes on after the marker");
+    assert_eq!(partition.try_append(0, 6, false), SequenceCheck::Append, "sequence numbers continue after the marker");
     assert_eq!(partition.try_end(ID, 0, true, 5), Ok(None), "a second marker ends nothing");
     assert_eq!(partition.try_end(ID, 0, true, 4), Err(ErrorCode::TransactionCoordinatorFenced));
 }
@@ -98,7 +98,7 @@ fn no_batch_is_taken_for_one_of_a_transaction_that_has_ended() {
     let mut partition = Partition::new();
     partition.try_append(0, 0, true);
     assert!(matches!(partition.try_append(0, 0, true), SequenceCheck::Duplicate(_)));
-    partition.try_end(ID, 0, false, 0).expect("it is its own");
+    partition.try_end(ID, 0, false, 0).expect("the marker is accepted");
     assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(partition.try_append(0, 3, true), SequenceCheck::Append);
     assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
@@ -110,19 +110,19 @@ fn a_producer_is_known_until_the_marker_of_its_aborted_transaction_is_in_a_segme
     for committed in [false, true] {
         let mut partition = Partition::new();
         partition.try_append(0, 0, true);
-        partition.try_end(ID, 0, committed, 0).expect("it is its own");
+        partition.try_end(ID, 0, committed, 0).expect("the marker is accepted");
         partition.states.forget_unless_open(ID);
-        // A drain that gets no further than the records, and the next start, which replays the marker.
+        // Drain only the records, then simulate a restart that replays the marker.
         let (bytes, offset) = partition.undrained.remove(0);
-        partition.states.note_drained(&BatchView::parse(&bytes).expect("it was built"), offset);
+        partition.states.note_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
         let mut restored = ProducerStates::restore(partition.states.changes(true));
         let (marker, offset) = &partition.undrained[0];
-        let ended = restored.note(&BatchView::parse(marker).expect("it was built"), *offset);
+        let ended = restored.note(&BatchView::parse(marker).expect("the test batch is valid"), *offset);
         let is_told = ended.and_then(|ended| ended.aborted).is_some_and(|aborted| aborted.first_offset == 0);
-        assert_eq!(is_told, !committed, "readers of committed records learn what was aborted");
+        assert_eq!(is_told, !committed, "replay reports the aborted transaction for read_committed consumers");
         partition.drain();
         partition.states.forget_unless_open(ID);
-        assert!(!partition.states.knows(ID), "then it may go");
+        assert!(!partition.states.knows(ID), "the producer can be evicted once its marker is drained");
     }
 }
 
@@ -130,14 +130,14 @@ fn a_producer_is_known_until_the_marker_of_its_aborted_transaction_is_in_a_segme
 fn a_marker_with_the_next_epoch_fences_and_the_next_transaction_starts_at_zero() {
     let mut partition = Partition::new();
     partition.try_append(0, 0, true);
-    partition.try_end(ID, 1, false, 0).expect("a newer epoch").expect("one was open");
+    partition.try_end(ID, 1, false, 0).expect("a newer epoch").expect("a transaction was open");
     assert_eq!(partition.try_append(0, 3, true), refused(ErrorCode::InvalidProducerEpoch));
     assert_eq!(partition.try_append(1, 3, true), refused(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(partition.try_append(1, 0, true), SequenceCheck::Append);
-    assert_eq!(partition.try_end(ID, 0, false, 0), Err(ErrorCode::InvalidProducerEpoch), "of the previous epoch");
+    assert_eq!(partition.try_end(ID, 0, false, 0), Err(ErrorCode::InvalidProducerEpoch), "a marker of the previous epoch is rejected");
     let late = EndTransactionMarker { committed: true, producer_id: ID, producer_epoch: 1, coordinator_epoch: 0 };
-    assert_eq!(partition.states.check_marker(&late, true), Err(ErrorCode::InvalidProducerEpoch), "of the one before");
-    assert_eq!(partition.states.check_marker(&late, false), Ok(()), "version 1 of transactions keeps its epoch");
+    assert_eq!(partition.states.check_marker(&late, true), Err(ErrorCode::InvalidProducerEpoch), "a late marker of the previous transaction is rejected");
+    assert_eq!(partition.states.check_marker(&late, false), Ok(()), "transaction version 1 does not bump the epoch");
 }
 
 #[test]
@@ -145,10 +145,10 @@ fn the_first_open_transaction_holds_back_what_is_stable() {
     let mut partition = Partition::new();
     partition.try_append_of(1, 0, 0, true);
     partition.try_append_of(2, 0, 0, true);
-    let second = partition.try_end(2, 0, false, 0).expect("accepted").expect("one was open");
-    let entry = second.aborted.expect("it was aborted");
+    let second = partition.try_end(2, 0, false, 0).expect("accepted").expect("a transaction was open");
+    let entry = second.aborted.expect("the transaction was aborted");
     assert_eq!((entry.first_offset, entry.last_offset, entry.last_stable_offset), (3, 6, 0));
-    let first = partition.try_end(1, 0, false, 0).expect("accepted").expect("one was open");
+    let first = partition.try_end(1, 0, false, 0).expect("accepted").expect("a transaction was open");
     assert_eq!(first.aborted.map(|entry| entry.last_stable_offset), Some(8));
 }
 
@@ -162,12 +162,12 @@ fn a_coordinators_batches_have_no_numbering() {
     assert_eq!(partition.try_append(0, NO_SEQUENCE, true), refused(ErrorCode::InvalidProducerEpoch));
 }
 
-/// What all frames of a checkpoint say together.
+/// Encodes the partition's pending changes, applies them to `frames`, and returns their encoded size.
 fn saved(partition: &mut Partition, frames: &mut ProducerChanges) -> usize {
     let changes = partition.states.changes(false);
     let mut bytes = Vec::new();
     changes.encode(&mut bytes);
-    frames.update(ProducerChanges::decode(&mut &bytes[..]).expect("it was encoded"));
+    frames.update(ProducerChanges::decode(&mut &bytes[..]).expect("the encoded changes are valid"));
     bytes.len()
 }
 
@@ -198,7 +198,7 @@ fn frames_hold_what_has_changed_in_segments_since_the_frame_before() {
     assert!(all > 100 * 50);
     assert_eq!(saved(&mut partition, &mut frames), nothing);
     partition.try_append_of(7, 0, 3, false);
-    assert_eq!(saved(&mut partition, &mut frames), nothing, "it is in no segment");
+    assert_eq!(saved(&mut partition, &mut frames), nothing, "an undrained batch is not checkpointed");
     partition.drain();
     partition.states.forget_unless_open(8);
     partition.states.forget_unless_open(9);
@@ -214,7 +214,7 @@ fn frames_hold_what_has_changed_in_segments_since_the_frame_before() {
     let restored = ProducerStates::restore(frames);
     assert_eq!(restored.active(), partition.states.active());
     assert!(!restored.knows(8) && restored.knows(9) && restored.len() == 99);
-    // A frame that is lost asks for all.
+    // After a lost frame, a full snapshot is requested.
     let whole = ProducerStates::restore(partition.states.changes(true));
     assert_eq!(whole.active(), partition.states.active());
 }

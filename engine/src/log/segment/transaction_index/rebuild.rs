@@ -1,10 +1,11 @@
-//! A transaction index whose file is gone or damaged, made again from the batches of the log.
+//! Rebuilds a missing or corrupt transaction index from the log's batches.
 //!
-//! A transaction may have begun in an earlier segment than its marker is in, so that the segment alone does not say
-//! all. The log is walked through from ever earlier segments, until what comes out has the checksum that the checkpoint
-//! keeps. If nothing has, because earlier records are deleted or damaged too, the whole log is what there is to know.
-//! Invariant: what then cannot be known is not left out. Where batches are lost, and from the first transaction that was open
-//! there, the index has [`AbortedTransaction::UNKNOWN`], and no reader gets past such an entry.
+//! A transaction can start in an earlier segment than its marker, so scanning one segment may not be enough. The scan
+//! is repeated from progressively earlier segments until the result matches the checksum in the checkpoint. If it never
+//! does, because earlier records are deleted or corrupt, the result of scanning the whole log is used.
+//!
+//! Invariant: unknown outcomes are never silently omitted. Lost batches get an [`AbortedTransaction::UNKNOWN`] entry
+//! that starts at the first transaction open at that point, and `read_committed` fetches fail on such an entry.
 
 use std::io;
 use std::ops::Range;
@@ -19,16 +20,16 @@ use crate::log::segment::offset_index::Run;
 use crate::log::segment::{self, Segment};
 use crate::record::batch::batches;
 
-/// The transactions whose abort markers the last of `segments` holds. They are all segments of the log up to it.
+/// Rebuilds the transaction index of the last of `segments`, which must be all of the log's segments up to that one.
 ///
 /// # Errors
-/// If the segments cannot be read. Damage in them is no error.
+/// If the segments cannot be read. Corruption in them is not an error.
 pub(crate) async fn rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<Vec<AbortedTransaction>> {
     let Some(last) = segments.last() else { return Ok(Vec::new()) };
     tracing::warn!(
         segment = last.base_offset,
         dir = %dir.display(),
-        "the transaction index is missing or damaged; rebuilding it from the batches"
+        "the transaction index is missing or corrupt; rebuilding it from the log's batches"
     );
     let mut walked = 1;
     loop {
@@ -43,36 +44,36 @@ pub(crate) async fn rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Re
     }
 }
 
-/// Whether the entries are those that the checkpoint knows of.
+/// Returns true if `entries` match the count and checksum that the checkpoint stores for `segment`.
 pub(crate) fn is_as_recorded(segment: &Segment, entries: &[AbortedTransaction]) -> bool {
     entries.len() == segment.aborted as usize && checksum(0, entries) == segment.aborted_crc
 }
 
-/// Puts a sealed segment's entries into its file. Another rebuild is all that a crash in the midst of it costs.
+/// Durably rewrites a sealed segment's transaction index file. A crash during the write only causes another rebuild.
 pub(crate) async fn store(io: &Io, dir: &Path, segment: &Segment, entries: &[AbortedTransaction]) -> io::Result<()> {
     IndexWrite::new(io, segment.transaction_index_path(dir), entries, 0, true).run().await?;
     io.sync_dir(dir).await
 }
 
-/// What to make of offsets without batches.
+/// How a scan treats offsets that have no readable batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gaps {
-    /// Nothing: whoever wrote the index passed over them too, or the checksum tells.
+    /// Ignore them. Either the original index also skipped them, or the checksum will not match.
     Pass,
-    /// Whatever was open before them may have ended there.
+    /// Add a placeholder entry, because any open transaction may have ended in the gap.
     Heed,
 }
 
-/// A walk through batches.
+/// The state of a scan that collects aborted transactions from batches.
 struct Walk {
     producers: ProducerStates,
     found: Vec<AbortedTransaction>,
-    /// Where the next batch is to begin.
+    /// The expected base offset of the next batch.
     offset: i64,
     gaps: Gaps,
 }
 
-/// Walks through the segments; gives what the index of the last one is to hold.
+/// Scans `segments` and returns the transaction index entries of the last one.
 async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: Gaps) -> io::Result<Vec<AbortedTransaction>> {
     let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(Vec::new()) };
     let mut walk = Walk { producers: ProducerStates::default(), found: Vec::new(), offset: first.base_offset, gaps };
@@ -80,7 +81,7 @@ async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: Gaps) -> io::Resu
     for segment in segments {
         let is_compacted = segment.generation > 0;
         if (was_compacted || is_compacted) && walk.offset >= previous_end {
-            // Nothing is left of the segments between, and all before them could be read.
+            // Not a loss: compaction removed the segments in between, and everything before them was readable.
             walk.offset = walk.offset.max(segment.base_offset);
         }
         (was_compacted, previous_end) = (is_compacted, segment.end_offset);
@@ -93,7 +94,7 @@ async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: Gaps) -> io::Resu
     Ok(walk.found)
 }
 
-/// A segment's file and runs; `None` if it is lost.
+/// Opens a segment and loads its checksum ranges. Returns `None` if its file is missing or unreadable.
 async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File, Vec<Run>)>> {
     let opened = async {
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
@@ -109,7 +110,8 @@ async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File
 }
 
 impl Walk {
-    /// Where the segment `has_gaps` of compaction, its runs cover them.
+    /// Scans the intact checksum ranges of a segment. With `has_gaps`, missing offsets within a range are due to
+    /// compaction.
     async fn take_segment(&mut self, io: &Io, file: &File, runs: &[Run], has_gaps: bool) -> io::Result<()> {
         for run in runs {
             let start = run.position - run.position % BLOCK as u64;
@@ -129,7 +131,7 @@ impl Walk {
                 self.pass_to(batch.base_offset());
             }
             self.offset = batch.last_offset() + 1;
-            // Of a producer whose last batch it was; whatever it had open is over.
+            // Compaction keeps an empty batch only as a producer's last batch. Its transaction has ended.
             if batch.record_count() == 0 {
                 continue;
             }
@@ -140,15 +142,16 @@ impl Walk {
         covered.into_iter().for_each(|covered| self.offset = self.offset.max(covered.end));
     }
 
-    /// The next batch begins here; between is a gap, if anything is.
+    /// Moves the scan to `offset`. With `MarkUnknown`, adds a placeholder entry for any skipped offsets.
     fn pass_to(&mut self, offset: i64) {
         if offset <= self.offset || self.gaps == Gaps::Pass {
             return;
         }
-        // Also if none is open: a repair may fill the gap, with transactions that begin in it.
+        // Needed even if no transaction is open: a repair may fill the gap with transactions that start in it.
         let first = self.producers.first_open_offset().unwrap_or(self.offset);
         self.found.push(AbortedTransaction::unknown(first, offset));
-        // What they write after the gap counts as a transaction's beginning, and so it is for who reads there.
+        // A producer's first batch after the gap counts as the start of a transaction, which is also how a consumer
+        // reading there sees it.
         self.producers = ProducerStates::default();
         self.offset = offset;
     }

@@ -1,44 +1,44 @@
-//! The metadata log's bytes: a file's header, and frames, each all there or not at all.
+//! The metadata log's on-disk format: a file header followed by frames, each of which is valid only as a whole.
 //!
-//! A file is `header block | frames`. A frame is `head | payload | zeros to the block`, little-endian, with
-//! one CRC-32C over everything after the CRC field. Each names its file's nonce, its own sequence and the CRC
-//! before it, so nothing but the frame that was written to this place of this file passes for it. This module
-//! does no I/O.
+//! A file is `header block | frames`. A frame is `head | payload | zero padding to the block size`, little-endian, with
+//! one CRC-32C from after the CRC field to the end of the payload. Each frame holds its file's nonce, its own sequence
+//! number and the previous frame's CRC, so a stale or misplaced frame is never accepted. This module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::io::buffer::{BLOCK, Buffer, round_up};
 
-/// Most bytes of payload in one frame.
+/// Maximum payload size of one frame, in bytes.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
-/// Where a file's frames start: after its header.
+/// Byte position of the first frame, after the file header.
 pub(super) const FRAMES_START: usize = BLOCK;
 
-/// "CLMF": the header of a file of the metadata log.
+/// Magic number of a metadata log file header.
 const FILE_MAGIC: u32 = u32::from_le_bytes(*b"CLMF");
-/// "CLMR": a frame of records.
+/// Magic number of a metadata log frame.
 const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CLMR");
 const VERSION: u16 = 1;
 const FRAME_HEAD_BYTES: usize = 52;
-/// The CRC covers what stands after it.
+/// Byte position at which CRC coverage starts, directly after the CRC field.
 const CRC_FROM: usize = 8;
 
-/// The header of a file; the same in both mirrors.
+/// The header of a metadata log file, identical in both mirrors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileHeader {
-    /// Grows with each compaction.
+    /// Increases by one with each compaction.
     pub(super) generation: u64,
-    /// Random, drawn for this generation.
+    /// A random number that ties frames to this generation.
     pub(super) nonce: u64,
-    /// Where the frames of the snapshot end: all before it was durable before the file got its name.
+    /// Byte position at which the snapshot's frames end. Everything before it was durable before the file got its final
+    /// name.
     pub(super) snapshot_end: u64,
     /// The index of the last record that the snapshot covers; −1 for none.
     pub(super) snapshot_index: i64,
 }
 
 impl FileHeader {
-    /// The header's block.
+    /// Encodes the header as one block.
     pub(super) fn encode(&self) -> Buffer {
         let mut body = BytesMut::with_capacity(BLOCK);
         body.put_u32_le(FILE_MAGIC);
@@ -55,7 +55,7 @@ impl FileHeader {
         Buffer::copy_of(&body)
     }
 
-    /// The header at the front of a file, unless it is damaged.
+    /// Decodes the header at the start of `file`. Returns `None` if it is invalid.
     pub(super) fn decode(file: &[u8]) -> Option<FileHeader> {
         let mut block = file.get(..BLOCK)?;
         let crc = crc32c::crc32c(&block[CRC_FROM..]);
@@ -71,69 +71,69 @@ impl FileHeader {
         })
     }
 
-    /// The place of the first frame.
+    /// Returns the chain fields that the file's first frame must have.
     pub(super) fn first_frame(&self) -> Place {
         Place { nonce: self.nonce, sequence: 0, previous_crc: 0 }
     }
 }
 
-/// What ties a frame to its place.
+/// The fields that chain a frame to its file and to the previous frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The file's nonce.
+    /// The nonce from the file header.
     pub(super) nonce: u64,
-    /// Counts the file's frames.
+    /// The frame's index within the file, starting at 0.
     pub(super) sequence: u64,
     /// The CRC of the frame before; 0 for the first.
     pub(super) previous_crc: u32,
 }
 
 impl Place {
-    /// The place after a frame with this CRC.
+    /// Returns the chain fields of the next frame, given this frame's `crc`.
     pub(super) fn after(&self, crc: u32) -> Place {
         Place { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
     }
 }
 
-/// A batch of records, whatever they are.
+/// A batch of encoded metadata records, opaque to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
-    /// The term of the leader that wrote it.
+    /// The Raft term of the leader that wrote the batch.
     pub term: i32,
-    /// The index of its first record.
+    /// The log index of the batch's first record.
     pub index: i64,
-    /// How many records it holds.
+    /// The number of records in the batch.
     pub count: u32,
-    /// Their bytes.
+    /// The encoded records.
     pub payload: Bytes,
 }
 
-/// A frame as it was found.
+/// A decoded frame with a valid checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) place: Place,
     pub(super) crc: u32,
-    /// Its bytes in the file, zeros to the block included.
+    /// The frame's size in the file, including padding.
     pub(super) size: usize,
     pub(super) batch: Batch,
 }
 
-/// The frame of a batch, as whole blocks, and its CRC.
+/// Encodes `batch` as a frame padded to the block size. Returns the frame and its CRC.
 pub(super) fn encode(place: &Place, batch: &Batch) -> (Buffer, u32) {
-    assert!(batch.payload.len() <= MAX_PAYLOAD_BYTES, "the caller bounds its batches");
+    assert!(batch.payload.len() <= MAX_PAYLOAD_BYTES, "a metadata batch must not exceed MAX_PAYLOAD_BYTES");
     let mut head = BytesMut::with_capacity(FRAME_HEAD_BYTES);
     head.put_u32_le(FRAME_MAGIC);
     head.put_u32_le(0);
     head.put_u16_le(VERSION);
     head.put_u16_le(0);
-    head.put_u32_le(u32::try_from(batch.payload.len()).expect("bounded above"));
+    head.put_u32_le(u32::try_from(batch.payload.len()).expect("the payload length fits in u32"));
     head.put_u64_le(place.nonce);
     head.put_u64_le(place.sequence);
     head.put_u32_le(place.previous_crc);
     head.put_i32_le(batch.term);
     head.put_i64_le(batch.index);
     head.put_u32_le(batch.count);
-    assert_eq!(head.len(), FRAME_HEAD_BYTES, "the head is as long as its fields");
+    assert_eq!(head.len(), FRAME_HEAD_BYTES, "the encoded frame head must be FRAME_HEAD_BYTES long");
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head[CRC_FROM..]), &batch.payload);
     head[4..CRC_FROM].copy_from_slice(&crc.to_le_bytes());
     let mut buffer = Buffer::with_capacity(round_up(FRAME_HEAD_BYTES + batch.payload.len()));
@@ -143,7 +143,8 @@ pub(super) fn encode(place: &Place, batch: &Batch) -> (Buffer, u32) {
     (buffer, crc)
 }
 
-/// The frame at the front of `bytes`, wherever it belongs; `None` if there is none that is whole.
+/// Decodes the frame at the start of `bytes` without checking its chain fields. Returns `None` if it is incomplete or
+/// corrupt.
 pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
     let mut head = bytes.get(..FRAME_HEAD_BYTES)?;
     let magic = head.get_u32_le();

@@ -1,28 +1,28 @@
-//! What two mirrors say together: the longest log that either can prove, or that there is none.
+//! Reconstructs the metadata log from its mirrors. This module does no I/O.
 //!
-//! Frame by frame one whole copy is enough. Where no copy is whole the log ends, if nothing behind says that
-//! more was written: then it is an append that was never acknowledged, because an acknowledged one is whole in
-//! both mirrors. If something does, acknowledged records are gone, and the log is refused. Does no I/O.
+//! Each frame is taken from any mirror in which it is intact, and the log ends at the first frame that is intact in
+//! none. If no later frame exists, that frame was an unacknowledged append, because an acknowledged one is complete in
+//! both mirrors. If a later frame does exist, acknowledged records are lost and recovery fails.
 
 use super::MetadataLogError;
 use super::frame::{self, Batch, FRAMES_START, FileHeader, Place};
 use crate::io::buffer::BLOCK;
 
-/// What a file held.
+/// The contents of one mirror file, as read from disk.
 pub(super) struct Copy {
-    /// Its bytes; zeros where it could not be read.
+    /// The file's bytes, with zeros for unreadable blocks.
     pub(super) bytes: Vec<u8>,
     /// One past the last byte that could not be read; 0 if all could.
     pub(super) unreadable_to: usize,
 }
 
 impl Copy {
-    /// Its header, unless it is damaged.
+    /// Returns the file header, or `None` if it is corrupt.
     pub(super) fn header(&self) -> Option<FileHeader> {
         FileHeader::decode(&self.bytes)
     }
 
-    /// Whether the file holds just `content`, and after it nothing but zeros.
+    /// Returns true if the file is fully readable and holds `content` followed only by zeros.
     pub(super) fn is_exactly(&self, content: &[u8]) -> bool {
         self.unreadable_to == 0
             && self.bytes.starts_with(content)
@@ -30,19 +30,19 @@ impl Copy {
     }
 }
 
-/// What the copies of one generation hold together.
+/// The log reconstructed from the mirrors of one generation.
 pub(super) struct Whole {
-    /// The bytes of a file that is in order.
+    /// The bytes that an intact mirror must contain.
     pub(super) content: Vec<u8>,
-    /// The snapshot's batches, then those after it.
+    /// The snapshot's batches, followed by the batches appended since.
     pub(super) batches: Vec<Batch>,
-    /// Where the next frame goes.
+    /// The chain fields of the next frame to append.
     pub(super) next: Place,
     /// The index of the next record.
     pub(super) next_index: i64,
 }
 
-/// Puts the copies together; all have this header.
+/// Merges `copies`, which must all have `header`, into one log. Fails if acknowledged records may be lost.
 pub(super) fn recover(header: &FileHeader, copies: &[&Copy]) -> Result<Whole, MetadataLogError> {
     let mut whole = Whole {
         content: header.encode().to_vec(),
@@ -50,14 +50,14 @@ pub(super) fn recover(header: &FileHeader, copies: &[&Copy]) -> Result<Whole, Me
         next: header.first_frame(),
         next_index: header.snapshot_index + 1,
     };
-    assert_eq!(whole.content.len(), FRAMES_START, "a header is a block");
+    assert_eq!(whole.content.len(), FRAMES_START, "the file header occupies exactly one block");
     while copies.iter().any(|copy| whole.take_frame(header, copy)) {}
     let end = whole.content.len();
     let is_lost = (end as u64) < header.snapshot_end || copies.iter().any(|copy| whole.is_followed(copy));
     if is_lost {
         return Err(MetadataLogError::Damaged { position: end as u64 });
     }
-    // What cannot be read might have been acknowledged, unless another copy was read, and would hold it then.
+    // Unreadable blocks might hold acknowledged records, unless some mirror is readable there and shows otherwise.
     if copies.iter().all(|copy| copy.unreadable_to > end) {
         return Err(MetadataLogError::Unreadable { position: end as u64 });
     }
@@ -65,7 +65,7 @@ pub(super) fn recover(header: &FileHeader, copies: &[&Copy]) -> Result<Whole, Me
 }
 
 impl Whole {
-    /// Goes on by one frame if this copy has it.
+    /// Appends the next expected frame from `copy`. Returns false if `copy` does not have it intact.
     fn take_frame(&mut self, header: &FileHeader, copy: &Copy) -> bool {
         let position = self.content.len();
         let Some(found) = copy.bytes.get(position..).and_then(frame::decode) else { return false };
@@ -85,7 +85,7 @@ impl Whole {
         true
     }
 
-    /// Whether the copy proves that a frame was written here or later.
+    /// Returns true if `copy` has a valid frame of this generation at or beyond the recovered end.
     fn is_followed(&self, copy: &Copy) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);

@@ -14,7 +14,7 @@ fn file(which: usize) -> PathBuf {
     directory().join(NAMES[which])
 }
 
-/// A batch's payload: its number, and as many bytes more as make frames of one to some blocks.
+/// Returns a payload that starts with `number`, padded so that frame sizes vary from one block to a few.
 fn payload(number: u64) -> Bytes {
     let mut bytes = number.to_le_bytes().to_vec();
     bytes.resize(8 + (number as usize * 1009) % 9000, number as u8);
@@ -23,36 +23,36 @@ fn payload(number: u64) -> Bytes {
 
 fn number(payload: &Bytes) -> u64 {
     let number = u64::from_le_bytes(payload[..8].try_into().expect("8 bytes"));
-    assert_eq!(*payload, self::payload(number), "a payload is as it was written");
+    assert_eq!(*payload, self::payload(number), "the payload is unchanged");
     number
 }
 
-/// The numbers that a log holds.
+/// Returns the numbers encoded in the recovered payloads.
 fn numbers(recovered: &Recovered) -> Vec<u64> {
     recovered.batches.iter().map(|batch| number(&batch.payload)).collect()
 }
 
-/// Opens the log on `node`: what it holds.
+/// Opens the log on `node` and returns its recovered contents.
 fn reopen(world: &World, node: NodeId) -> Result<Recovered, MetadataLogError> {
     world.block_on(node, async |io: Io| MetadataLog::open(&io, directory()).await.map(|(_, recovered)| recovered))
 }
 
 fn append_some(world: &World, node: NodeId, count: u64) {
     world.block_on(node, async move |io: Io| {
-        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a whole log");
+        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("the log opens");
         for number in 0..count {
-            assert_eq!(log.append(0, 1, payload(number)).await.expect("a good disk"), number as i64);
+            assert_eq!(log.append(0, 1, payload(number)).await.expect("no faults"), number as i64);
         }
     });
     world.stop(node);
 }
 
-/// Appends without end, now and then compacting, and notes what was acknowledged.
+/// Appends until the log fails, compacting occasionally, and records the acknowledged numbers.
 async fn work(io: Io, acknowledged: Rc<RefCell<Vec<u64>>>) {
     let Ok((mut log, recovered)) = MetadataLog::open(&io, directory()).await else { return };
     let mut all = numbers(&recovered);
     assert_eq!(log.last_index() + 1, all.len() as i64);
-    // What a start has shown to others counts as much as what was acknowledged.
+    // Records exposed by recovery must be as durable as acknowledged ones.
     *acknowledged.borrow_mut() = all.clone();
     loop {
         let next = all.len() as u64;
@@ -81,7 +81,7 @@ fn no_crash_loses_or_invents_a_batch() {
         let faults = match seed % 3 {
             0 => Faults::none(),
             1 => Faults::swarm(seed, false),
-            // Writes of a killed process are still under way when the next one starts.
+            // Slow writes of a killed process are still in flight when the next one starts.
             _ => Faults { slow_disk: 0.3, ..Faults::none() },
         };
         let world = World::new(seed, faults.clone());
@@ -109,7 +109,7 @@ fn no_crash_loses_or_invents_a_batch() {
         total += found.len();
         repairs += recovered.repairs.len();
         let expected: Vec<u64> = (0..found.len() as u64).collect();
-        assert_eq!(found, expected, "seed {seed}: batches in their order, without a gap");
+        assert_eq!(found, expected, "seed {seed}: batches are in order and contiguous");
         let acknowledged = acknowledged.borrow();
         let last = acknowledged.last().map_or(0, |last| last + 1);
         assert!(found.len() as u64 >= last, "seed {seed}: {last} were acknowledged, {} found", found.len());
@@ -118,15 +118,15 @@ fn no_crash_loses_or_invents_a_batch() {
     assert!(total > 10_000 && repairs > 30, "{total} batches, {repairs} repairs");
 }
 
-/// Appends until a kill in the middle of it; slow writes are still under way then.
+/// Appends until the process is killed, leaving slow writes in flight.
 fn killed_at_work(seed: u64) -> (World, NodeId) {
     let world = World::new(seed, Faults { slow_disk: 0.3, ..Faults::none() });
     let node = world.add_node();
     world.start(node, 1, async |io: Io| {
         let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a new log");
         for number in 0.. {
-            // A sector each, so that what a kill tears is often whole.
-            log.append(0, 1, Bytes::copy_from_slice(&u64::to_le_bytes(number))).await.expect("a good disk");
+            // Each frame fits in one sector, so an interrupted write often leaves it intact.
+            log.append(0, 1, Bytes::copy_from_slice(&u64::to_le_bytes(number))).await.expect("no faults");
         }
     });
     world.crash_after(node, CrashKind::Kill, Duration::from_millis(2000 + seed * 7));
@@ -135,7 +135,7 @@ fn killed_at_work(seed: u64) -> (World, NodeId) {
     (world, node)
 }
 
-/// What a log of such payloads holds.
+/// Returns the numbers in a log of 8-byte payloads.
 fn small_numbers(recovered: &Recovered) -> Vec<u64> {
     let number = |batch: &Batch| u64::from_le_bytes(batch.payload[..].try_into().expect("8 bytes"));
     recovered.batches.iter().map(number).collect()
@@ -146,10 +146,10 @@ fn a_dead_processs_writes_do_not_land_on_the_next_ones() {
     for seed in 0..100 {
         let (world, node) = killed_at_work(seed);
         let expected = world.block_on(node, async |io: Io| {
-            let (mut log, recovered) = MetadataLog::open(&io, directory()).await.expect("a whole log");
+            let (mut log, recovered) = MetadataLog::open(&io, directory()).await.expect("the log opens");
             let mut all = small_numbers(&recovered);
             for number in 1000..1003 {
-                log.append(1, 1, Bytes::copy_from_slice(&u64::to_le_bytes(number))).await.expect("a good disk");
+                log.append(1, 1, Bytes::copy_from_slice(&u64::to_le_bytes(number))).await.expect("no faults");
                 all.push(number);
             }
             all
@@ -167,18 +167,18 @@ fn what_a_start_has_shown_stays() {
     for seed in 0..40 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
-        // An append that a kill cut off between its writes and its flush: whole, in volatile caches.
+        // Simulate a kill between write and flush: the frame is complete but only in volatile caches.
         world.block_on(node, async |io: Io| {
-            let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a whole log");
-            log.append(0, 1, payload(0)).await.expect("a good disk");
+            let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("the log opens");
+            log.append(0, 1, payload(0)).await.expect("no faults");
             let batch = Batch { term: 0, index: 1, count: 1, payload: payload(1) };
             let bytes = frame::encode(&log.next, &batch).0.freeze();
             for file in &log.files {
-                file.write_at(log.position, bytes.clone()).await.expect("a good disk");
+                file.write_at(log.position, bytes.clone()).await.expect("no faults");
             }
         });
         world.crash(node, CrashKind::Kill);
-        let shown = numbers(&reopen(&world, node).expect("a whole log"));
+        let shown = numbers(&reopen(&world, node).expect("the log opens"));
         assert_eq!(shown, [0, 1]);
         world.crash(node, CrashKind::PowerLoss);
         let found = numbers(&reopen(&world, node).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
@@ -194,31 +194,31 @@ fn one_flipped_bit_loses_nothing_and_is_repaired() {
         append_some(&world, node, 12);
         let hit = file(seed as usize % 2);
         world.flip_bit(node, &hit).expect("a flushed byte");
-        let recovered = reopen(&world, node).expect("the mirror is whole");
+        let recovered = reopen(&world, node).expect("the other mirror is intact");
         assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>(), "seed {seed}");
         assert_eq!(recovered.repairs.len(), 1, "seed {seed}");
         world.stop(node);
         let (a, b) = (world.file_content(node, &file(0)), world.file_content(node, &file(1)));
         let trimmed = |content: Option<Vec<u8>>| {
-            let content = content.expect("a file");
-            let end = content.iter().rposition(|byte| *byte != 0).expect("a header");
+            let content = content.expect("the file exists");
+            let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header");
             content[..=end].to_vec()
         };
         assert_eq!(trimmed(a), trimmed(b), "seed {seed}");
-        assert_eq!(reopen(&world, node).expect("a whole log").repairs, Vec::<String>::new());
+        assert_eq!(reopen(&world, node).expect("the log opens").repairs, Vec::<String>::new());
         assert_eq!(world.coverage().count(FaultClass::BitFlip), 1);
     }
 }
 
-/// Overwrites a byte of a file.
+/// Flips one bit of the byte at `position` in a file.
 fn spoil(world: &World, node: NodeId, path: PathBuf, position: u64) {
     world.block_on(node, async move |io: Io| {
-        let file = io.open(&path, OpenMode::ReadWrite).await.expect("a file");
+        let file = io.open(&path, OpenMode::ReadWrite).await.expect("the file exists");
         let block = position / BLOCK as u64 * BLOCK as u64;
-        let mut bytes = file.read_at(block, BLOCK).await.expect("a good disk");
+        let mut bytes = file.read_at(block, BLOCK).await.expect("no faults");
         bytes[(position - block) as usize] ^= 1;
-        file.write_at(block, bytes.freeze()).await.expect("a good disk");
-        file.sync().await.expect("a good disk");
+        file.write_at(block, bytes.freeze()).await.expect("no faults");
+        file.sync().await.expect("no faults");
     });
     world.stop(node);
 }
@@ -234,11 +234,11 @@ fn what_both_mirrors_lost_is_refused() {
         reopen(&world, node)
     };
     let second_frame = 2 * BLOCK as u64;
-    // Damage at different places: each mirror has what the other lacks.
-    let recovered = open_spoilt([second_frame + 20, BLOCK as u64 + 20]).expect("a whole log");
+    // Different frames are corrupt, so each mirror can repair the other.
+    let recovered = open_spoilt([second_frame + 20, BLOCK as u64 + 20]).expect("the log opens");
     assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>());
     assert_eq!(recovered.repairs.len(), 2);
-    let error = open_spoilt([second_frame + 20, second_frame + 60]).expect_err("damage in the middle");
+    let error = open_spoilt([second_frame + 20, second_frame + 60]).expect_err("the same frame is corrupt in both mirrors");
     assert!(matches!(error, MetadataLogError::Damaged { position } if position == second_frame), "{error}");
     let error = open_spoilt([20, 30]).expect_err("no header");
     assert!(matches!(error, MetadataLogError::NoHeader(_)), "{error}");
@@ -249,12 +249,12 @@ fn a_torn_append_is_taken_off() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 12);
-    // The last frame's last block is lost in both: an append that was under way.
-    let content = world.file_content(node, &file(0)).expect("a file");
-    let end = content.iter().rposition(|byte| *byte != 0).expect("a header") as u64;
+    // The last frame's final block is bad in both mirrors, as after a torn append.
+    let content = world.file_content(node, &file(0)).expect("the file exists");
+    let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
     spoil(&world, node, file(0), end);
     spoil(&world, node, file(1), end);
-    let recovered = reopen(&world, node).expect("a log that ends earlier");
+    let recovered = reopen(&world, node).expect("the log opens without its last frame");
     assert_eq!(numbers(&recovered), (0..11).collect::<Vec<_>>());
     assert_eq!(recovered.last_index, 10);
     assert_eq!(recovered.repairs.len(), 2);
@@ -270,21 +270,21 @@ fn a_block_that_one_mirror_does_not_give_loses_nothing() {
             let Some(block) = block else { continue };
             assert!(world.make_unreadable(node, &file(which), block..block + BLOCK as u64, false));
         }
-        let content = world.file_content(node, &file(0)).expect("a file");
-        let end = content.iter().rposition(|byte| *byte != 0).expect("a header") as u64;
+        let content = world.file_content(node, &file(0)).expect("the file exists");
+        let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
         (end / BLOCK as u64 * BLOCK as u64, content.len() as u64, reopen(&world, node))
     };
     let (last, length, _) = open_without([None, None]);
-    assert!(length > last + 2 * BLOCK as u64, "the files have grown ahead of what they hold");
+    assert!(length > last + 2 * BLOCK as u64, "the files are preallocated beyond their contents");
     let behind = last + BLOCK as u64;
     for block in (0..=behind).step_by(BLOCK) {
         for blocks in [[Some(block), None], [None, Some(block)]] {
-            let recovered = open_without(blocks).2.expect("a whole mirror");
+            let recovered = open_without(blocks).2.expect("one mirror is intact");
             assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>(), "without {blocks:?}");
         }
     }
-    // Nobody knows what was there.
-    let error = open_without([Some(last), Some(last)]).2.expect_err("neither can be read");
+    // The unreadable block might have held acknowledged records.
+    let error = open_without([Some(last), Some(last)]).2.expect_err("neither mirror is readable");
     assert!(matches!(error, MetadataLogError::Unreadable { .. }), "{error}");
 }
 
@@ -294,13 +294,13 @@ fn a_lost_file_comes_back() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         append_some(&world, node, 5);
-        world.block_on(node, async move |io: Io| io.remove_file(&file(lost)).await.expect("a file"));
+        world.block_on(node, async move |io: Io| io.remove_file(&file(lost)).await.expect("the file exists"));
         world.stop(node);
-        assert_eq!(numbers(&reopen(&world, node).expect("the mirror")), [0, 1, 2, 3, 4]);
+        assert_eq!(numbers(&reopen(&world, node).expect("the other mirror is intact")), [0, 1, 2, 3, 4]);
         world.stop(node);
-        world.block_on(node, async move |io: Io| io.remove_file(&file(1 - lost)).await.expect("a file"));
+        world.block_on(node, async move |io: Io| io.remove_file(&file(1 - lost)).await.expect("the file exists"));
         world.stop(node);
-        assert_eq!(numbers(&reopen(&world, node).expect("the new mirror")), [0, 1, 2, 3, 4]);
+        assert_eq!(numbers(&reopen(&world, node).expect("the rebuilt mirror is intact")), [0, 1, 2, 3, 4]);
     }
 }
 
@@ -310,21 +310,21 @@ fn a_damaged_snapshot_is_not_taken_for_a_torn_append() {
     let node = world.add_node();
     append_some(&world, node, 3);
     world.block_on(node, async |io: Io| {
-        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a whole log");
-        log.compact(0, (0..3).map(|number| (1, payload(number))).collect()).await.expect("a good disk");
+        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("the log opens");
+        log.compact(0, (0..3).map(|number| (1, payload(number))).collect()).await.expect("no faults");
         assert_eq!(log.last_index(), 2);
-        assert_eq!(log.append(0, 1, payload(3)).await.expect("a good disk"), 3);
-        log.compact(0, (0..4).map(|number| (1, payload(number))).collect()).await.expect("a good disk");
+        assert_eq!(log.append(0, 1, payload(3)).await.expect("no faults"), 3);
+        log.compact(0, (0..4).map(|number| (1, payload(number))).collect()).await.expect("no faults");
     });
     world.stop(node);
-    let recovered = reopen(&world, node).expect("a whole log");
+    let recovered = reopen(&world, node).expect("the log opens");
     assert_eq!((numbers(&recovered), recovered.last_index), (vec![0, 1, 2, 3], 3));
     world.stop(node);
-    let content = world.file_content(node, &file(0)).expect("a file");
-    let end = content.iter().rposition(|byte| *byte != 0).expect("a header") as u64;
+    let content = world.file_content(node, &file(0)).expect("the file exists");
+    let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
     spoil(&world, node, file(0), end);
     spoil(&world, node, file(1), end);
-    let error = reopen(&world, node).expect_err("a snapshot was durable as a whole");
+    let error = reopen(&world, node).expect_err("a snapshot cannot be torn, so it is corrupt");
     assert!(matches!(error, MetadataLogError::Damaged { .. }), "{error}");
 }
 
@@ -334,7 +334,7 @@ fn a_full_disk_refuses_and_recovers() {
     let node = world.add_node();
     world.set_disk_capacity(node, 3 << 20);
     let appended = world.block_on(node, async |io: Io| {
-        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a whole log");
+        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("the log opens");
         let mut appended = 0;
         loop {
             match log.append(0, 1, payload(appended)).await {
@@ -351,9 +351,9 @@ fn a_full_disk_refuses_and_recovers() {
     world.stop(node);
     world.set_disk_capacity(node, 1 << 30);
     let next = world.block_on(node, async move |io: Io| {
-        let (mut log, recovered) = MetadataLog::open(&io, directory()).await.expect("a whole log");
+        let (mut log, recovered) = MetadataLog::open(&io, directory()).await.expect("the log opens");
         assert_eq!(numbers(&recovered).len() as u64, appended);
-        log.append(0, 1, payload(appended)).await.expect("room")
+        log.append(0, 1, payload(appended)).await.expect("the disk has space")
     });
     assert_eq!(next, appended as i64);
 }
@@ -363,10 +363,10 @@ fn a_mirror_that_was_written_anew_has_room_for_an_append_on_a_full_disk() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 60);
-    world.lose_file(node, &file(0)).expect("it was there");
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("a whole log"));
+    world.lose_file(node, &file(0)).expect("the file exists");
+    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     world.fill_disk(node, 0);
-    world.block_on(node, async move |_| log.append(0, 1, payload(60)).await.expect("room that was kept"));
+    world.block_on(node, async move |_| log.append(0, 1, payload(60)).await.expect("space was preallocated"));
 }
 
 #[test]
@@ -374,29 +374,29 @@ fn a_start_has_room_for_an_append_before_others_fill_the_disk() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.block_on(node, async |io: Io| {
-        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a whole log");
-        log.append(0, 1, payload(0)).await.expect("a good disk");
-        log.compact(0, vec![(1, payload(0))]).await.expect("a good disk");
+        let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("the log opens");
+        log.append(0, 1, payload(0)).await.expect("no faults");
+        log.compact(0, vec![(1, payload(0))]).await.expect("no faults");
     });
     world.stop(node);
     world.fill_disk(node, 1 << 20);
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("a whole log"));
+    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     world.fill_disk(node, 0);
-    world.block_on(node, async move |_| log.append(0, 1, payload(1)).await.expect("room that was kept"));
+    world.block_on(node, async move |_| log.append(0, 1, payload(1)).await.expect("space was preallocated"));
 }
 
-/// Appends and compacts twice, while the `nth` operation after the start lacks something; gives how many operations that
-/// took, and the error after which the log takes no more.
+/// Appends and compacts twice while the `nth` disk operation after opening fails with errno `code`. Returns the number
+/// of operations, and the error that made the log unusable, if any.
 fn with_a_lack(nth: u64, code: i32) -> (u64, Option<String>) {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 3);
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("a whole log"));
+    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     let before = world.disk_operations(node);
     world.fail_operations(node, before + nth..before + nth + 1, code);
     let failed = world.block_on(node, async move |_| {
         for next in [3, 4] {
-            // Refused before anything was written, it may be asked for again.
+            // An append rejected before anything was written can be retried.
             while let Err(error) = log.append(0, 1, payload(next)).await {
                 if log.has_failed() {
                     return Some(error.to_string());
@@ -414,7 +414,7 @@ fn with_a_lack(nth: u64, code: i32) -> (u64, Option<String>) {
     let operations = world.disk_operations(node) - before;
     world.crash(node, CrashKind::TotalPowerLoss);
     world.fail_operations(node, 0..0, 0);
-    let found = numbers(&reopen(&world, node).expect("a whole log"));
+    let found = numbers(&reopen(&world, node).expect("the log opens"));
     assert!(found.starts_with(&[0, 1, 2]), "{found:?} after {code} at {nth}");
     assert!(failed.is_some() || found == [0, 1, 2, 3, 4], "{found:?} after {code} at {nth}");
     (operations, failed)
@@ -427,11 +427,11 @@ fn a_lack_at_any_operation_is_waited_out() {
     for nth in 0..operations {
         for code in [libc::ENOSPC, libc::EMFILE, libc::ENOMEM] {
             let Some(error) = with_a_lack(nth, code).1 else { continue };
-            assert!(error.contains("a flush failed"), "the log takes no more after {code} at {nth}: {error}");
+            assert!(error.contains("a flush failed"), "the log became unusable after errno {code} at operation {nth}: {error}");
             failed_flushes += 1;
         }
     }
-    assert!(failed_flushes > 0, "names are flushed");
+    assert!(failed_flushes > 0, "some failures hit a directory flush");
 }
 
 #[test]
@@ -443,7 +443,7 @@ fn a_lack_while_the_mirrors_are_read_is_no_damage() {
         world.crash(node, CrashKind::Kill);
         let first = world.disk_operations(node) + nth;
         world.fail_operations(node, first..first + 3, libc::ENOMEM);
-        // What has to be opened may refuse the start; the next one finds everything.
+        // A failed open may abort this startup; the next one recovers everything.
         let Ok(found) = reopen(&world, node) else { continue };
         assert_eq!((found.was_mended, numbers(&found).len()), (false, 60), "operation {nth}: {:?}", found.repairs);
     }

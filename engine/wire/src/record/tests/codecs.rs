@@ -1,4 +1,4 @@
-//! Every codec round trips, through validation and through recompression.
+//! Round-trip tests for every codec, including validation and recompression.
 
 use futures_lite::future::block_on;
 use proptest::collection::vec;
@@ -10,7 +10,7 @@ use super::super::compression::{CompressionError, compress, decompress};
 use super::*;
 
 fn any_codec() -> impl Strategy<Value = Codec> {
-    (0u8..5).prop_map(|id| Codec::from_id(id).expect("a codec"))
+    (0u8..5).prop_map(|id| Codec::from_id(id).expect("the codec id must be valid"))
 }
 
 fn any_records() -> impl Strategy<Value = Vec<Plain>> {
@@ -47,18 +47,18 @@ proptest! {
             },
             ..TopicRules::default()
         };
-        let validated = produce(&bytes, &rules).expect("valid");
-        let view = BatchView::parse(&validated.batch).expect("a batch");
+        let validated = produce(&bytes, &rules).expect("the batch must be valid");
+        let view = BatchView::parse(&validated.batch).expect("the batch must parse");
         prop_assert!(view.crc_ok());
         prop_assert_eq!(view.total_size(), validated.batch.len());
         prop_assert_eq!(view.attributes().codec(), Some(target.unwrap_or(codec)));
         prop_assert_eq!(plain_records(&validated.batch), records.clone());
 
-        let newest = records.iter().map(|record| record.0).max().expect("not empty");
-        let first = records.iter().position(|record| record.0 == newest).expect("is there");
+        let newest = records.iter().map(|record| record.0).max().expect("the batch has at least one record");
+        let first = records.iter().position(|record| record.0 == newest).expect("some record has the maximum timestamp");
         let expected = match log_append_time {
             true => (NOW, 0, Some(NOW)),
-            // Every record of time -1 is as none; the first stands for them.
+            // If all timestamps are -1 (none), the first record is reported.
             false => (newest, first as i32, None),
         };
         prop_assert_eq!(view.max_timestamp(), validated.max_timestamp);
@@ -84,7 +84,7 @@ proptest! {
         compress(codec, level, &data, &mut compressed);
         let mut out = b"stale".to_vec();
         let mut scratch = Scratch::new();
-        decompress(codec, &compressed[6..], data.len(), &mut scratch, &mut out).expect("ours");
+        decompress(codec, &compressed[6..], data.len(), &mut scratch, &mut out).expect("our own output must decompress");
         prop_assert_eq!(&out, &data);
     }
 }
@@ -92,9 +92,9 @@ proptest! {
 #[test]
 fn bare_snappy_is_read() {
     let data = b"snappy ".repeat(10_000);
-    let bare = snap::raw::Encoder::new().compress_vec(&data).expect("compresses");
+    let bare = snap::raw::Encoder::new().compress_vec(&data).expect("compression must succeed");
     let mut out = Vec::new();
-    decompress(Codec::Snappy, &bare, data.len(), &mut Scratch::new(), &mut out).expect("bare");
+    decompress(Codec::Snappy, &bare, data.len(), &mut Scratch::new(), &mut out).expect("a raw Snappy block must decompress");
     assert_eq!(out, data);
 }
 
@@ -104,11 +104,11 @@ fn xerial_header_is_javas() {
     compress(Codec::Snappy, 0, b"abc", &mut out);
     let header = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
     assert_eq!(&out[..16], header);
-    // Length of the block: its own length 3, a literal's tag, and the literal.
+    // The chunk length (5), then the block: its decompressed length (3), a literal tag and the literal.
     assert_eq!(&out[16..], b"\0\0\0\x05\x03\x08abc");
 }
 
-/// The LZ4 decoder must not take input that stops between blocks, or a second frame, for an end.
+/// Truncated input and trailing bytes must be reported as corrupt, even if an LZ4 frame stops between two blocks.
 #[test]
 fn cut_or_continued_streams_are_corrupt() {
     let data = b"0123456789".repeat(20_000);
@@ -124,12 +124,12 @@ fn cut_or_continued_streams_are_corrupt() {
         let corrupt = Err(CompressionError::Corrupt(codec));
         let cuts = [whole.len() - 1, whole.len() - 4, whole.len() - 8, 5];
         for cut in cuts {
-            assert_eq!(decode(&whole[..cut]), corrupt, "{codec:?} cut to {cut}");
+            assert_eq!(decode(&whole[..cut]), corrupt, "{codec:?} truncated to {cut} bytes");
             // A context left in the middle of a frame must not spoil the next batch.
             assert_eq!(decode(&whole), Ok(data.len()), "{codec:?}");
         }
         whole.extend_from_slice(&[1, 2, 3, 4]);
-        assert_eq!(decode(&whole), corrupt, "{codec:?} with a tail");
+        assert_eq!(decode(&whole), corrupt, "{codec:?} with trailing bytes");
     }
 }
 
@@ -139,13 +139,13 @@ fn lz4_with_dependent_blocks_is_refused_as_by_java() {
     use std::io::Write;
     let info = FrameInfo::new().block_mode(BlockMode::Linked);
     let mut encoder = FrameEncoder::with_frame_info(info, Vec::new());
-    encoder.write_all(b"data").expect("writes");
-    let frame = encoder.finish().expect("finishes");
+    encoder.write_all(b"data").expect("compression must succeed");
+    let frame = encoder.finish().expect("compression must succeed");
     let result = decompress(Codec::Lz4, &frame, CAP, &mut Scratch::new(), &mut Vec::new());
     assert_eq!(result, Err(CompressionError::Corrupt(Codec::Lz4)));
 }
 
-/// Several members, streams or frames in one batch are kept as they are; what is none is refused.
+/// Concatenated gzip members, Snappy streams and zstd frames are accepted unchanged. Trailing garbage is rejected.
 #[test]
 fn what_follows_compressed_data() {
     let section = sample(Codec::None).finish().split_off(batch::HEADER_SIZE);
@@ -158,24 +158,24 @@ fn what_follows_compressed_data() {
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Zstd] {
         let two = [part(codec, first), part(codec, second)].concat();
         let bytes = batch_of_compressed(&two, codec, 3);
-        let kept = produce(&bytes, &TopicRules::default()).expect("both are read").batch;
+        let kept = produce(&bytes, &TopicRules::default()).expect("concatenated streams must be accepted").batch;
         assert_eq!(kept[batch::HEADER_SIZE..], two, "{codec:?}");
         assert_eq!(plain_records(&bytes), plain_records(&batch_of(&section, Codec::None, 3)), "{codec:?}");
     }
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let bytes = batch_of_compressed(&[&part(codec, &section)[..], b"garbage"].concat(), codec, 3);
-        let rejected = produce(&bytes, &TopicRules::default()).expect_err("no reader but Java's passes over it");
+        let rejected = produce(&bytes, &TopicRules::default()).expect_err("trailing garbage must be rejected");
         assert_eq!(rejected.reason.code(), 87, "{codec:?}");
     }
 }
 
-/// A search finds what reading all records finds, also where more unpacks than is ever read at once.
+/// A timestamp search finds the right record, even in a batch too large to decompress into memory.
 #[test]
 fn records_are_found_in_turns() {
     let (mut scratch, nobody_waits) = (Scratch::new(), async |_: usize| {});
     for codec in Codec::ALL {
         let bytes = sample(codec).finish();
-        let batch = BatchView::parse(&bytes).expect("a batch");
+        let batch = BatchView::parse(&bytes).expect("the batch must parse");
         for (from_time, from_offset, found) in [
             (NOW - 5, 0, Some((NOW - 5, 0))),
             (NOW - 4, 0, Some((NOW, 1))),
@@ -190,7 +190,7 @@ fn records_are_found_in_turns() {
     large.append(NOW, None, Some(&vec![0; 65 << 20]), &[]);
     large.append(NOW + 1, None, None, &[]);
     let bytes = large.finish();
-    let batch = BatchView::parse(&bytes).expect("a batch");
+    let batch = BatchView::parse(&bytes).expect("the batch must parse");
     let found = block_on(batch.first_record(&mut scratch, |timestamp, _| timestamp > NOW, &nobody_waits));
     assert_eq!(found, Some((NOW + 1, 1)));
 }

@@ -1,4 +1,4 @@
-//! The bytes themselves: markers, patches, iteration, and agreement with another implementation.
+//! Tests of the byte format: markers, header updates, iteration, and compatibility with another implementation.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
@@ -19,7 +19,7 @@ fn markers_parse_back() {
     for committed in [true, false] {
         let marker = EndTransactionMarker { committed, ..MARKER };
         let bytes = end_transaction_marker(&marker, NOW);
-        let view = BatchView::parse(&bytes).expect("a batch");
+        let view = BatchView::parse(&bytes).expect("the batch must parse");
         assert!(view.crc_ok() && view.attributes() == Attributes(0x30));
         assert_eq!(view.last_sequence(), -1);
         assert_eq!(parse_marker(&view), Ok(Some(marker)));
@@ -29,7 +29,7 @@ fn markers_parse_back() {
 #[test]
 fn control_batches_that_are_no_markers() {
     let data = sample(Codec::None).finish();
-    let view = BatchView::parse(&data).expect("a batch");
+    let view = BatchView::parse(&data).expect("the batch must parse");
     assert_eq!(parse_marker(&view), Err(ControlError::NotControl));
 
     let control = |key: &[u8]| {
@@ -38,12 +38,12 @@ fn control_batches_that_are_no_markers() {
         builder.finish()
     };
     let leader_change = control(&[0, 0, 0, 2]);
-    let view = BatchView::parse(&leader_change).expect("a batch");
+    let view = BatchView::parse(&leader_change).expect("the batch must parse");
     assert_eq!(parse_marker(&view), Ok(None));
     assert_eq!(control_record_type(&view), Ok(ControlRecordType::Other(2)));
     for malformed in [&[][..], &[0, 0, 0], &[0xff, 0xff, 0, 0], &[0, 0, 0, 1]] {
         let bytes = control(malformed);
-        let view = BatchView::parse(&bytes).expect("a batch");
+        let view = BatchView::parse(&bytes).expect("the batch must parse");
         assert_eq!(parse_marker(&view), Err(ControlError::Schema));
     }
 }
@@ -53,7 +53,7 @@ fn offset_and_epoch_lie_outside_the_crc() {
     let mut bytes = sample(Codec::None).finish();
     batch::set_base_offset(&mut bytes, 1 << 40);
     batch::set_leader_epoch(&mut bytes, 12);
-    let view = BatchView::parse(&bytes).expect("a batch");
+    let view = BatchView::parse(&bytes).expect("the batch must parse");
     assert!(view.crc_ok());
     assert_eq!((view.base_offset(), view.last_offset()), (1 << 40, (1 << 40) + 2));
     assert_eq!(view.partition_leader_epoch(), 12);
@@ -63,7 +63,7 @@ fn offset_and_epoch_lie_outside_the_crc() {
 fn stamping_keeps_the_other_attributes_and_the_crc_right() {
     let mut bytes = sample(Codec::Zstd).transactional(true).finish();
     batch::set_max_timestamp_and_type(&mut bytes, TimestampType::LogAppendTime, 99);
-    let view = BatchView::parse(&bytes).expect("a batch");
+    let view = BatchView::parse(&bytes).expect("the batch must parse");
     assert!(view.crc_ok() && view.attributes().is_transactional());
     assert_eq!(view.attributes().codec(), Some(Codec::Zstd));
     assert_eq!(view.attributes().timestamp_type(), TimestampType::LogAppendTime);
@@ -80,7 +80,7 @@ fn iteration_ends_with_the_part_of_a_batch() {
     for cut in size + 1..whole {
         let mut iterator = batches(&bytes[..cut]);
         assert!(iterator.next().is_some_and(|batch| batch.is_ok()));
-        let partial = iterator.next().expect("an outcome");
+        let partial = iterator.next().expect("a partial batch must yield an error");
         assert!(matches!(partial, Err(BatchError::Truncated { .. })), "{cut}");
         assert!(iterator.next().is_none());
         assert_eq!(iterator.position(), size);
@@ -112,7 +112,7 @@ fn malformed_records_are_told_apart() {
     ];
     assert!(Records::new(&good, 1).all(|record| record.is_ok()));
     for (section, count, expected) in rows {
-        let last = Records::new(section, count).last().expect("an item");
+        let last = Records::new(section, count).last().expect("the iterator must yield an item");
         assert_eq!(last.expect_err("malformed"), expected, "{section:?}");
     }
 }
@@ -143,9 +143,9 @@ fn reads_batches_of_another_implementation() {
     let records = [other_record(0, None), other_record(1, Some(b"key"))];
     let options = other::RecordEncodeOptions { version: 2, compression: other::Compression::None };
     let mut bytes = BytesMut::new();
-    other::RecordBatchEncoder::encode(&mut bytes, &records, &options).expect("encodes");
-    let validated = produce(&bytes, &TopicRules::default()).expect("valid");
-    let producer = validated.producer.expect("idempotent");
+    other::RecordBatchEncoder::encode(&mut bytes, &records, &options).expect("encoding must succeed");
+    let validated = produce(&bytes, &TopicRules::default()).expect("the batch must be valid");
+    let producer = validated.producer.expect("the batch must have a producer id");
     assert_eq!((producer.base_sequence, producer.last_sequence), (40, 41));
     assert!(validated.is_transactional);
     let headers = vec![(b"trace".to_vec(), Some(b"1".to_vec()))];
@@ -157,9 +157,9 @@ fn reads_batches_of_another_implementation() {
 #[test]
 fn another_implementation_reads_our_batches() {
     let mut bytes = Bytes::from(sample(Codec::None).base_offset(100).finish());
-    let set = other::RecordBatchDecoder::decode(&mut bytes).expect("decodes");
+    let set = other::RecordBatchDecoder::decode(&mut bytes).expect("decoding must succeed");
     let [first, second, third] = &set.records[..] else {
-        panic!("three records");
+        panic!("expected three records");
     };
     assert_eq!((first.offset, third.offset), (100, 102));
     assert_eq!((first.timestamp, third.timestamp), (NOW - 5, NOW - 9));

@@ -1,5 +1,4 @@
-//! Bytes that no honest client sends: never a panic, never an unbounded cost, never accepted
-//! unless well-formed.
+//! Tests with malicious input, which must never cause a panic or unbounded cost, and is accepted only if well-formed.
 
 use std::cell::Cell;
 
@@ -14,7 +13,7 @@ use super::*;
 
 const COMPRESSED: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
 
-/// What validation promises of a batch that it accepts.
+/// Asserts the properties that validation guarantees for an accepted batch.
 fn assert_sound(validated: &Validated<'_>) {
     let view = BatchView::parse(&validated.batch).expect("accepted only if it parses");
     assert!(view.crc_ok());
@@ -49,7 +48,7 @@ proptest! {
         cut in prop::option::weighted(0.1, any::<prop::sample::Index>()),
         sealed in any::<bool>(),
     ) {
-        let mut bytes = sample(Codec::from_id(codec).expect("a codec")).finish();
+        let mut bytes = sample(Codec::from_id(codec).expect("the codec id must be valid")).finish();
         for (at, byte) in edits {
             let at = at.index(bytes.len());
             bytes[at] = byte;
@@ -61,7 +60,7 @@ proptest! {
             batch::seal(&mut bytes);
         }
         if let Ok(validated) = produce(&bytes, &rules_of(target)) {
-            prop_assert!(BatchView::parse(&bytes).expect("a batch").crc_ok());
+            prop_assert!(BatchView::parse(&bytes).expect("the batch must parse").crc_ok());
             assert_sound(&validated);
         }
     }
@@ -79,7 +78,7 @@ proptest! {
             section[at] = byte;
         }
         section.extend(tail);
-        let codec = Codec::from_id(codec).expect("a codec");
+        let codec = Codec::from_id(codec).expect("the codec id must be valid");
         let rules = TopicRules::default();
         let outcome = |codec| {
             let bytes = batch_of(&section, codec, 3);
@@ -95,7 +94,7 @@ proptest! {
         for record in Records::new(&bytes, count).flatten() {
             record.headers().for_each(drop);
         }
-        let codec = Codec::from_id(codec).expect("a codec");
+        let codec = Codec::from_id(codec).expect("the codec id must be valid");
         let _ = decompress(codec, &bytes, CAP, &mut Scratch::new(), &mut Vec::new());
         let as_batch = batch_of_compressed(&bytes, codec, count.wrapping_rem(5));
         if let Ok(validated) = produce(&as_batch, &rules_of(5)) {
@@ -103,14 +102,14 @@ proptest! {
         }
     }
 
-    /// Damage inside compressed data, past its magic number, with one context for all batches.
+    /// Corrupt compressed data must not panic, or affect the next batch that reuses the decompression context.
     #[test]
     fn mutated_compressed_data(
         codec in 1u8..5,
         edits in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         data in vec(0u8..4, 0..3000),
     ) {
-        let codec = Codec::from_id(codec).expect("a codec");
+        let codec = Codec::from_id(codec).expect("the codec id must be valid");
         let mut compressed = Vec::new();
         compress(codec, codec.default_level(), &data, &mut compressed);
         let intact = compressed.clone();
@@ -126,7 +125,8 @@ proptest! {
     }
 }
 
-/// A record whose value is that many zeros, but for the zeros at its end: the last of them says that it has no headers.
+/// Encodes the start of a record whose value is `zeros` zero bytes. The value and the final zero header count are
+/// omitted.
 fn start_of_giant(zeros: u32) -> Vec<u8> {
     let varint = |value: u32| {
         let mut value = u64::from(value) << 1;
@@ -144,7 +144,8 @@ fn start_of_giant(zeros: u32) -> Vec<u8> {
     [&varint(record)[..], &[0, 0, 0, 1], &length].concat()
 }
 
-/// Compressed data of a record with a value of `zeros` zeros, of whole 64 KiB, without compressing so many.
+/// Builds a decompression bomb by repeating compressed blocks: one record whose value is `zeros` zero bytes, a multiple
+/// of 64 KiB.
 fn bomb(codec: Codec, zeros: u32) -> Vec<u8> {
     let block = vec![0; 64 * 1024];
     let times = zeros as usize / block.len();
@@ -155,10 +156,10 @@ fn bomb(codec: Codec, zeros: u32) -> Vec<u8> {
     };
     let (head, block, tail) = (part(&start_of_giant(zeros)), part(&block), part(&[0]));
     match codec {
-        Codec::None => unreachable!("not compressed"),
+        Codec::None => unreachable!("a decompression bomb needs a codec"),
         // Members, streams and frames may be repeated as a whole.
         Codec::Gzip | Codec::Zstd | Codec::Snappy => [head, block.repeat(times), tail].concat(),
-        // Past the frame's header, and before its end mark.
+        // Repeat only the blocks, without the frame header and end mark.
         Codec::Lz4 => {
             let body = |frame: &[u8]| frame[7..frame.len() - 4].to_vec();
             [&head[..head.len() - 4], &body(&block).repeat(times), &body(&tail), &[0; 4]].concat()
@@ -166,7 +167,7 @@ fn bomb(codec: Codec, zeros: u32) -> Vec<u8> {
     }
 }
 
-/// However much a batch unpacks to, its check needs little memory and comes in short turns.
+/// Validating a decompression bomb uses little memory and yields frequently.
 #[test]
 fn bombs_are_checked_in_turns() {
     const ZEROS: u32 = 80 << 20;
@@ -180,21 +181,21 @@ fn bombs_are_checked_in_turns() {
             all.set(all.get() + bytes);
             longest.set(longest.get().max(bytes));
         };
-        let checked = block_on(validate_in_turns(&bytes, &rules, &append, &mut scratch, &work)).expect("it is right");
+        let checked = block_on(validate_in_turns(&bytes, &rules, &append, &mut scratch, &work)).expect("the batch must be valid");
         assert_eq!((&checked.batch[..], checked.record_count), (&bytes[..], 1), "{codec:?}");
         assert!(all.get() >= ZEROS as usize && longest.get() <= 128 << 10, "{codec:?}: {all:?} {longest:?}");
         assert!(scratch.retained() < 1 << 20, "{codec:?}");
 
-        // The topic wants it compressed otherwise: that too comes out of the stream.
+        // Recompression to the topic's codec is streamed too.
         let target = if codec == Codec::Zstd { Codec::Gzip } else { Codec::Zstd };
         rules.compression = Some((target, 1));
-        let checked = produce_with(&bytes, &rules, &mut scratch).expect("it is right");
-        let view = BatchView::parse(&checked.batch).expect("a batch");
+        let checked = produce_with(&bytes, &rules, &mut scratch).expect("the batch must be valid");
+        let view = BatchView::parse(&checked.batch).expect("the batch must parse");
         assert_eq!((view.attributes().codec(), view.crc_ok()), (Some(target), true));
         assert!(view.total_size() < 1 << 20 && scratch.retained() < 1 << 20, "{codec:?}");
 
         rules.compression = Some((Codec::None, 0));
-        let rejected = produce_with(&bytes, &rules, &mut scratch).expect_err("it is larger than a batch may be");
+        let rejected = produce_with(&bytes, &rules, &mut scratch).expect_err("the uncompressed batch must exceed max.message.bytes");
         assert_eq!(rejected.reason, RejectReason::MessageTooLarge, "{codec:?}");
         assert!(scratch.retained() < 1 << 20, "{codec:?}");
 
@@ -206,7 +207,7 @@ fn bombs_are_checked_in_turns() {
     }
 }
 
-/// A bare Snappy block states its length first; what it states is not allocated on trust.
+/// The length declared by a raw Snappy block must be validated before memory is allocated for it.
 #[test]
 fn snappy_lengths_are_not_believed() {
     let claims_4_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 0, b'a'];

@@ -61,9 +61,9 @@ fn every_codec_is_read() {
     let expected = plain_records(&same_records().finish());
     for (hex, codec) in [NONE, GZIP, SNAPPY, LZ4, ZSTD].into_iter().zip(Codec::ALL) {
         let java = bytes(hex);
-        let validated = produce(&java, &TopicRules::default()).expect("valid");
-        assert_eq!(validated.batch, java, "{codec:?} is kept");
-        let view = BatchView::parse(&validated.batch).expect("a batch");
+        let validated = produce(&java, &TopicRules::default()).expect("the batch must be valid");
+        assert_eq!(validated.batch, java, "a {codec:?} batch must be stored unchanged");
+        let view = BatchView::parse(&validated.batch).expect("the batch must parse");
         assert_eq!(view.attributes().codec(), Some(codec));
         assert_eq!(plain_records(&java), expected, "{codec:?}");
     }

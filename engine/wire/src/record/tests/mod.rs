@@ -1,4 +1,4 @@
-//! Tests of the record layer at its boundary.
+//! Tests of the record layer through its interface.
 
 mod codecs;
 mod format;
@@ -34,7 +34,7 @@ fn sample(codec: Codec) -> BatchBuilder {
     builder
 }
 
-/// A batch around a given records section, compressed, with a right CRC.
+/// Builds a batch with a valid CRC by compressing the raw records in `section`.
 fn batch_of(section: &[u8], codec: Codec, count: i32) -> Vec<u8> {
     let mut compressed = Vec::new();
     super::compression::compress(codec, codec.default_level(), section, &mut compressed);
@@ -57,13 +57,13 @@ type Plain = (i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<(Vec<u8>, Option<Vec<u8
 
 /// All of a batch's records, owned.
 fn plain_records(bytes: &[u8]) -> Vec<Plain> {
-    let view = BatchView::parse(bytes).expect("a batch");
+    let view = BatchView::parse(bytes).expect("the batch must parse");
     let mut buffer = Vec::new();
     let records = view.records(&mut Scratch::new(), &mut buffer, CAP);
     records
-        .expect("decompresses")
+        .expect("the records must decompress")
         .map(|record| {
-            let record = record.expect("well-formed");
+            let record = record.expect("the record must be well-formed");
             let headers = record.headers();
             (
                 view.base_timestamp() + record.timestamp_delta,

@@ -1,14 +1,14 @@
-//! What a leader refuses, with which error, and what it tells of it: rows measured on Kafka 4.1.
+//! Tests of which batches a leader rejects and with which errors. The expected values were recorded from Kafka 4.1.
 
 use super::super::batch::{Attributes, TimestampType};
 use super::super::control::{EndTransactionMarker, end_transaction_marker};
 use super::super::validate::{MAX_RECORD_ERRORS, RejectReason};
 use super::*;
 
-/// The error number, and whether the answer tells the log start offset.
+/// Returns the error code of the rejection, and whether the response includes the log start offset.
 fn outcome(records: &[u8], rules: &TopicRules) -> (i16, bool) {
     let rejected = produce(records, rules).expect_err("refused");
-    assert_eq!(rejected.message, None, "only record errors are explained");
+    assert_eq!(rejected.message, None, "only rejections with record errors have a message");
     assert!(rejected.record_errors.is_empty());
     (rejected.reason.code(), rejected.tells_log_start)
 }
@@ -16,7 +16,7 @@ fn outcome(records: &[u8], rules: &TopicRules) -> (i16, bool) {
 fn patched<const N: usize>(at: usize, value: [u8; N]) -> Vec<u8> {
     let mut bytes = sample(Codec::None).finish();
     batch::put(&mut bytes, at, value);
-    // The length field counts the bytes there are, except where it is the patch.
+    // Recompute the length and CRC only if the CRC covers the patched field.
     if at >= batch::ATTRIBUTES {
         batch::seal(&mut bytes);
     }
@@ -31,12 +31,12 @@ fn rules_of_a_batch() {
     assert!(produce(&good, &rules).is_ok());
 
     assert_eq!(refused(b""), (87, false), "no batch");
-    assert_eq!(refused(&good[..good.len() - 1]), (87, false), "a part");
+    assert_eq!(refused(&good[..good.len() - 1]), (87, false), "a partial batch");
     assert_eq!(refused(&good.repeat(2)), (87, false), "two batches");
     for (garbage, why) in [(vec![0; 20], "no length"), ([&good[..16], &[3, 0]].concat(), "no magic")] {
         assert_eq!(refused(&[&good[..], &garbage].concat()), (2, false), "{why}");
     }
-    // What is too short for another batch is dropped.
+    // A trailing partial batch is ignored.
     for torn in [&[0][..], &[0; 11], &good[..16], &good[..good.len() - 1]] {
         let with_tail = [&good[..], torn].concat();
         assert_eq!(produce(&with_tail, &rules).expect("one whole batch").batch, good);
@@ -61,7 +61,7 @@ fn rules_of_a_batch() {
     assert_eq!(refused(&control), (87, true));
 }
 
-/// A header that counts fewer or more records than there are, and offsets that do not follow.
+/// A wrong record count or non-consecutive offset deltas must be rejected.
 #[test]
 fn records_must_match_the_header() {
     let rules = TopicRules::default();
@@ -144,9 +144,9 @@ fn record_errors_are_bounded() {
         builder.append(NOW, None, None, &[]);
     }
     let bytes = builder.finish();
-    let rejected = produce(&bytes, &rules).expect_err("no keys");
+    let rejected = produce(&bytes, &rules).expect_err("records without keys must be rejected");
     assert_eq!(rejected.record_errors.len(), MAX_RECORD_ERRORS);
-    let message = rejected.message.expect("a summary");
+    let message = rejected.message.expect("the rejection must have a message");
     assert!(message.contains("due to 5000 record errors in total"));
     assert_eq!(message.matches("RecordError(").count(), 3);
 }
@@ -177,14 +177,14 @@ fn timestamps_have_a_range() {
         );
         assert_eq!(rejected.record_errors[0].message, expected);
     }
-    // A topic that stamps does not mind.
+    // A LogAppendTime topic accepts any client timestamp.
     let stamps = TopicRules { timestamp_type: TimestampType::LogAppendTime, ..rules };
     let bytes = at(0);
-    let validated = produce(&bytes, &stamps).expect("valid");
+    let validated = produce(&bytes, &stamps).expect("the batch must be valid");
     assert_eq!(validated.log_append_time_ms, Some(NOW));
 }
 
-/// As Java prints the lower end of an unlimited range (with the measured clock).
+/// For an unlimited range, the error message shows the same lower limit as Kafka's did at the recorded time.
 #[test]
 fn unlimited_range_wraps_as_in_java() {
     let append =
@@ -198,7 +198,8 @@ fn unlimited_range_wraps_as_in_java() {
     assert_eq!(rejected.record_errors[0].message, message);
 }
 
-/// As Kafka 4.1 does: on a topic that keeps the client's time, a stamp is a time like any other.
+/// As in Kafka 4.1, a client batch marked LogAppendTime is rejected on a LogAppendTime topic. On a CreateTime topic,
+/// its timestamp is validated like any other.
 #[test]
 fn clients_may_not_stamp_where_the_broker_does() {
     let stamped = |max_timestamp| {
@@ -209,28 +210,28 @@ fn clients_may_not_stamp_where_the_broker_does() {
     let of = |timestamp_type| TopicRules { timestamp_type, ..TopicRules::default() };
     let (keeps, stamps) = (of(TimestampType::CreateTime), of(TimestampType::LogAppendTime));
     for (rules, stamp) in [(&stamps, NOW), (&keeps, -1)] {
-        let rejected = produce(&stamped(stamp), rules).expect_err("stamped by the client");
+        let rejected = produce(&stamped(stamp), rules).expect_err("a client must not set LogAppendTime");
         assert_eq!(rejected.reason, RejectReason::InvalidTimestamp);
         assert_eq!(rejected.record_errors.len(), 3);
         assert!(rejected.record_errors[0].message.starts_with("Invalid timestamp type in message"));
     }
-    let late = produce(&stamped(NOW + (2 << 32)), &keeps).expect_err("from the future");
+    let late = produce(&stamped(NOW + (2 << 32)), &keeps).expect_err("a timestamp far in the future must be rejected");
     assert!(late.record_errors[0].message.contains("is out of range"));
     let bytes = stamped(NOW);
-    let validated = produce(&bytes, &keeps).expect("a time like any other");
-    let view = BatchView::parse(&validated.batch).expect("a batch");
+    let validated = produce(&bytes, &keeps).expect("a timestamp within the range must be accepted");
+    let view = BatchView::parse(&validated.batch).expect("the batch must parse");
     assert!(view.crc_ok());
     assert_eq!(view.attributes().timestamp_type(), TimestampType::CreateTime);
     assert_eq!((view.max_timestamp(), validated.log_append_time_ms), (NOW, None));
 }
 
-/// Kafka corrects a maxTimestamp that is not the records'.
+/// Like Kafka, the broker corrects a maxTimestamp that does not match the records.
 #[test]
 fn wrong_max_timestamps_are_corrected() {
     let mut bytes = sample(Codec::Gzip).finish();
     batch::set_max_timestamp_and_type(&mut bytes, TimestampType::CreateTime, 1);
-    let validated = produce(&bytes, &TopicRules::default()).expect("valid");
-    let view = BatchView::parse(&validated.batch).expect("a batch");
+    let validated = produce(&bytes, &TopicRules::default()).expect("the batch must be valid");
+    let view = BatchView::parse(&validated.batch).expect("the batch must parse");
     assert!(view.crc_ok());
     assert_eq!(view.max_timestamp(), NOW);
     assert_eq!(validated.max_timestamp_delta, 1);
@@ -242,9 +243,9 @@ fn sequences_wrap_in_what_is_reported() {
     builder.append(NOW, None, None, &[]);
     builder.append(NOW, None, None, &[]);
     let bytes = builder.finish();
-    let validated = produce(&bytes, &TopicRules::default()).expect("valid");
-    assert_eq!(validated.max_timestamp_delta, 0, "the first of two equals");
-    let producer = validated.producer.expect("idempotent");
+    let validated = produce(&bytes, &TopicRules::default()).expect("the batch must be valid");
+    assert_eq!(validated.max_timestamp_delta, 0, "the first record with the maximum timestamp must be reported");
+    let producer = validated.producer.expect("the batch must have a producer id");
     assert_eq!((producer.base_sequence, producer.last_sequence), (i32::MAX, 0));
 }
 
@@ -254,9 +255,9 @@ fn coordinators_may_write_markers() {
     let bytes = end_transaction_marker(&marker, NOW);
     let append = Append { origin: Origin::Coordinator, now_ms: NOW, partition: &"t-0" };
     let rules = TopicRules::default();
-    let validated = validate(&bytes, &rules, &append, &mut Scratch::new()).expect("valid");
+    let validated = validate(&bytes, &rules, &append, &mut Scratch::new()).expect("the batch must be valid");
     assert!(validated.is_control && validated.is_transactional);
     assert_eq!(outcome(&bytes, &rules).0, 87);
-    let view = BatchView::parse(&bytes).expect("a batch");
+    let view = BatchView::parse(&bytes).expect("the batch must parse");
     assert_eq!(view.attributes(), Attributes(0x30));
 }
